@@ -3,7 +3,7 @@
 import trioraft
 from trioraft import command, query
 from trioraft.replicated import LIBRARY_PREFIX, QUERY_STEP, Call, CallCodec, Query, open_answer
-from trioraft.replicated.exchange import PREFIX, Failure, resolve
+from trioraft.replicated.exchange import PREFIX, MessageFailure, resolve
 from trioraft.wire import decode_value, encode_value
 
 
@@ -154,7 +154,7 @@ class Group:
                 message, failure = decode_value(sent.payload), None
                 if message[0] == "call":
                     call = resolve(target.machine, message[1])
-                    if isinstance(call, Failure):
+                    if isinstance(call, MessageFailure):
                         failure = [*call]
                     else:
                         message[1] = encode(call)

@@ -305,6 +305,7 @@ class Shelf(trioraft.Replicated):
         self.context.set_timer(title, 900, Shelf.burn, title)
         self.context.cancel_timer(title)
         self.context.send("prices", Map[Decimal].put, title, Decimal(1))
+        self.context.send("stock", Shelf.burn, 5)  # type: ignore[arg-type]  # not a str
         sent = self.context.send(7, Queue[dict[str, str]].put, {"title": title}, delay=5)
         assert_type(sent, trioraft.SentMessage)
         sent.on_error(Shelf.burn, title)
@@ -523,6 +524,6 @@ async def use_transactions(
     assert_type(await manager.atomically(get, add, add), tuple[Decimal | None, int, int])
     steps = [trioraft.step(visits.add, amount) for amount in range(9)]
     assert_type(await cluster.atomically(add, add, add, add, *steps), tuple[int, ...])
-    trioraft.step(visits.add, "5")  # type: ignore[arg-type]  # not an int
+    trioraft.step(visits.add, "5")  # type: ignore[call-overload]  # not an int
     put = trioraft.step(portal.open("prices", BlockingPrices).put, "tea", Decimal(1))
     assert_type(portal.atomically(put, put), tuple[int, int])

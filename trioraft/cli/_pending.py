@@ -45,7 +45,8 @@ def pending_lines(pending: Report | None) -> Iterator[str]:
 
 
 def _overdue(pending: Report) -> str:
-    return f", the first overdue by {duration(pending['overdue'])}" * (pending["overdue"] >= 1)
+    overdue = pending["overdue"]
+    return f", the first overdue by {duration(overdue)}" if overdue >= 1 else ""
 
 
 def pending_status_lines(pending: Report | None) -> Iterator[str]:

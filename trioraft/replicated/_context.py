@@ -75,7 +75,8 @@ class CommandContext(ApplyContext):
         """Call a command of another group, given by id or name, exactly once. Messages to one
         address are applied in the order in which they were sent. The result is discarded.
 
-        For a built-in type, name the value type, as in ``Queue[Mail].put``.
+        For a built-in type, name the value type, as in ``Queue[Mail].put``. A bare ``Queue.put``
+        takes serializable values, but does not pass mypy.
 
         Raises:
             TypeError, WireError: the arguments do not fit the method.

@@ -158,7 +158,8 @@ class Cut:
         backup = secrets.randbits(63)
 
         async def copy(group_id: GroupId) -> None:
-            if not await self._copier.copy_pinned(group_id, Pin(*pins[group_id], backup)):
+            node_id, snapshot = pins[group_id]
+            if not await self._copier.copy_pinned(group_id, Pin(node_id, snapshot, backup)):
                 raise self._failure(group_id)
 
         try:

@@ -8,57 +8,57 @@ from collections.abc import Callable
 
 from ..._errors import BusyError, VersionError
 from ...replicated import Call, CallCodec, Command, calls_of, check_step, has_typed
-from ...replicated.exchange import Failure, resolve
+from ...replicated.exchange import MessageFailure, resolve
 from ._replica import Replica
 
 
 class Checker:
-    """Checks the calls of one batch. A `Failure` is final. An exception calls for a retry."""
+    """Checks the calls of one batch. A returned failure is final. An exception calls for a retry."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica, self._machine = replica, replica.machine
         self._is_current = False
 
-    async def resolve(self, deferred: bytes) -> bytes | Failure:
+    async def resolve(self, deferred: bytes) -> bytes | MessageFailure:
         """Return the encoded command for a deferred call."""
         return await self._admit(lambda: resolve(self._machine, deferred))
 
-    async def check_step(self, step: bytes) -> bytes | Failure:
+    async def check_step(self, step: bytes) -> bytes | MessageFailure:
         """Return a step of a transaction, if this group can run it."""
         return await self._admit(lambda: CallCodec().decode(step))
 
-    async def _admit(self, build: Callable[[], Call | Failure]) -> bytes | Failure:
+    async def _admit(self, build: Callable[[], Call | MessageFailure]) -> bytes | MessageFailure:
         found = await self._attempt(build)
         # This replica may lag behind an upgrade, or behind the fields that it has just proposed.
-        if isinstance(found, Failure) and (not self._is_current or _is_not_in_use(found)):
+        if isinstance(found, MessageFailure) and (not self._is_current or _is_not_in_use(found)):
             await self._replica.catch_up()
             self._is_current = True
             found = await self._attempt(build)
-        if isinstance(found, Failure) and _is_not_in_use(found):
-            return Failure(VersionError.__name__, found.text)
+        if isinstance(found, MessageFailure) and _is_not_in_use(found):
+            return MessageFailure(VersionError.__name__, found.text)
         return found
 
-    async def _attempt(self, build: Callable[[], Call | Failure]) -> bytes | Failure:
+    async def _attempt(self, build: Callable[[], Call | MessageFailure]) -> bytes | MessageFailure:
         try:
             call = build()
         except Exception as error:  # noqa: BLE001  # packing a default runs code of the user
-            return Failure.of(error)
-        if isinstance(call, Failure):
+            return MessageFailure.of(error)
+        if isinstance(call, MessageFailure):
             return call
         method, calls = self._machine._trioraft_methods.get(call.name), calls_of(self._machine)
         try:
             if isinstance(method, Command) and has_typed(call.arguments):
                 await calls._admit(calls.check(call.name), call, method.body.name)
         except VersionError as error:
-            return Failure.of(error)
+            return MessageFailure.of(error)
         try:
             encoded = CallCodec().encode(call)
             check_step(self._machine, encoded)  # the rules for messages and timers are the same
         except Exception as error:  # noqa: BLE001  # unpacking an argument runs code of the user
-            return Failure.of(error)
+            return MessageFailure.of(error)
         return encoded
 
 
-def _is_not_in_use(failure: Failure) -> bool:
+def _is_not_in_use(failure: MessageFailure) -> bool:
     """Whether a call needs a version or a field that this replica does not have in use."""
     return failure.class_name == BusyError.__name__

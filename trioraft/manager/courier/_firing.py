@@ -14,7 +14,7 @@ from itertools import takewhile
 import trio
 
 from ..._errors import EntryTooLargeError
-from ...replicated.exchange import Exchange, Failure, Timer
+from ...replicated.exchange import Exchange, MessageFailure, Timer
 from ...sessions import Waiter
 from ._checking import Checker
 from ._replica import BATCH_MAX, Replica, take_batch
@@ -89,10 +89,10 @@ class Firing:
         count = 1 if is_retry and self._backoff else BATCH_MAX
         return take_batch(timers, lambda each: len(each[1].call), count)
 
-    def _encode(self, id: str, call: bytes | Failure) -> bytes:
-        if not isinstance(call, Failure):
+    def _encode(self, id: str, call: bytes | MessageFailure) -> bytes:
+        if not isinstance(call, MessageFailure):
             try:
                 return self._replica.encode("fire", id=id, call=call, failure=None)
             except EntryTooLargeError as error:
-                call = Failure.of(error)
+                call = MessageFailure.of(error)
         return self._replica.encode("fire", id=id, call=None, failure=[*call])

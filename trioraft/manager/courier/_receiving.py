@@ -16,7 +16,7 @@ from ..._errors import (
 from ..._types import GroupId
 from ...group import driver_of
 from ...replicated import Replicated, encode_library_error
-from ...replicated.exchange import Failure, check_exchange
+from ...replicated.exchange import MessageFailure, check_exchange
 from ...sessions import Waiter
 from ...wire import decode_value, encode_value
 from ..placement._directory import DIRECTORY
@@ -53,7 +53,7 @@ async def deliver(
     try:
         await _check_target(replica)
     except ConfigError as error:
-        return {"failure": [*Failure.of(error)]}
+        return {"failure": [*MessageFailure.of(error)]}
     checker, submitted = Checker(replica), list[Waiter]()
     for position, message in rows:
         # NB: submit each at once. Checking the next may wait for a lock that this one ends.
@@ -113,17 +113,17 @@ def _is_deferred(call: bytes) -> bool:
     return False
 
 
-async def _resolve(checker: Checker, message: list[Any]) -> tuple[list[Any], Failure | None]:
+async def _resolve(checker: Checker, message: list[Any]) -> tuple[list[Any], MessageFailure | None]:
     """Return a message as its entry has it, and why this group cannot run it."""
     match message:
         case ["call", deferred, handler]:
             call = await checker.resolve(deferred)
-            if isinstance(call, Failure):
+            if isinstance(call, MessageFailure):
                 return _without_arguments(message), call
             return ["call", call, handler], None
         case ["prepare", _, steps]:
             for step in steps:
-                if isinstance(failure := await checker.check_step(step), Failure):
+                if isinstance(failure := await checker.check_step(step), MessageFailure):
                     return _without_arguments(message), failure
     return message, None
 
@@ -137,7 +137,7 @@ def _without_arguments(message: list[Any]) -> list[Any]:
 
 
 def _encode(
-    replica: Replica, place: dict[str, Any], message: list[Any], failure: Failure | None
+    replica: Replica, place: dict[str, Any], message: list[Any], failure: MessageFailure | None
 ) -> bytes:
     """Encode a ``deliver`` entry. A message that is too large for the group fails, so that it does
     not hold up its channel.
@@ -153,7 +153,7 @@ def _encode(
         error = TransactionAbortedError(f"the results exceed {limit}. Nothing was changed")
         message = ["vote", message[1], False, [encode_library_error(error)]]
     elif message[0] in {"call", "prepare"} and failure is None:
-        failure = Failure(EntryTooLargeError.__name__, f"the call exceeds {limit}: split it")
+        failure = MessageFailure(EntryTooLargeError.__name__, f"the call exceeds {limit}: split it")
         message = _without_arguments(message)
     with suppress(EntryTooLargeError):
         return encode()

@@ -14,7 +14,7 @@ import trio
 
 from ..._errors import BusyError, OutcomeUnknownError, RaftError, explain
 from ..._types import GroupId
-from ...replicated.exchange import Channel, Exchange, Failure, Message, Position
+from ...replicated.exchange import Channel, Exchange, Message, MessageFailure, Position
 from ._replica import BATCH_MAX, Replica, take_batch
 from ._routes import Routes, UnusableTargetError
 from ._tasks import Backoff, Tasks
@@ -138,7 +138,7 @@ class Sender:
         if batch:
             cursor.is_touched = True
             await self._send(cursor, channel, batch)
-        if not cursor.is_stopped and (cursor.absent_since == math.inf or not batch):
+        else:
             cursor.backoff = None
 
     def _begin(self, cursor: _Cursor, channel: Channel | None) -> None:
@@ -154,7 +154,7 @@ class Sender:
             cursor.absent_since = min(cursor.absent_since, trio.current_time())
             if not error.is_certain and trio.current_time() < cursor.absent_since + ABSENT_SECONDS:
                 raise
-            await self._close(cursor, channel, Failure.of(error.cause))
+            await self._close(cursor, channel, MessageFailure.of(error.cause))
             return
         cursor.absent_since, target = math.inf, route.key
         if cursor.target_id not in (None, target.group_id):
@@ -180,7 +180,7 @@ class Sender:
                 f"group {target.group_id} did not respond within {_CALL_TIMEOUT:g} s"
             )
         if "failure" in answer:
-            await self._close(cursor, channel, Failure(*answer["failure"]))
+            await self._close(cursor, channel, MessageFailure(*answer["failure"]))
         else:
             await self._advance(cursor, target.group_id, Position(*answer["position"]), batch)
 
@@ -198,7 +198,7 @@ class Sender:
             if not await self._replica.look(partial(_has_sent, cursor.key, position)):
                 self._stop(cursor, target_id, position)
                 return
-        cursor.position, cursor.target_id = position, target_id
+        cursor.position, cursor.target_id, cursor.backoff = position, target_id, None
         self._unconfirmed[cursor.key] = cursor
         if not self._is_confirming:
             self._is_confirming = True
@@ -216,7 +216,9 @@ class Sender:
 
     # --- entries at the source --------------------------------------------------------------------
 
-    async def _close(self, cursor: _Cursor, channel: Channel, failure: Failure | None) -> None:
+    async def _close(
+        self, cursor: _Cursor, channel: Channel, failure: MessageFailure | None
+    ) -> None:
         """End a channel. Messages that are known to have been accepted do not fail, nor do those
         sent since `channel` was read: their target may have been created meanwhile.
         """
@@ -226,7 +228,7 @@ class Sender:
             "close",
             key=cursor.key,
             birth=cursor.birth,
-            failure=failure and [*failure],
+            failure=None if failure is None else [*failure],
             last=channel.sent[0],
         )
 

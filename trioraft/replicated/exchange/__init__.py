@@ -27,7 +27,6 @@ from .._checking import (
 from ._callers import read_after as read_after, run_in_line as run_in_line, transact as transact
 from ._channels import Channel as Channel, Message as Message, Position as Position
 from ._deferred import (
-    Failure as Failure,
     MessageFailure as MessageFailure,
     defer as defer,
     resolve as resolve,

@@ -50,10 +50,6 @@ class MessageFailure(NamedTuple):
         return cls(type(error).__name__, str(error)[:_TEXT_MAX])
 
 
-Failure = MessageFailure
-"""Its name within the library, where it also describes a timer or a step."""
-
-
 def size_of(payload: bytes) -> int:
     """Return what a deferred call adds to a backlog. Only whole KiB count, because a new field of
     an argument makes it slightly larger on the replicas that have been upgraded.
@@ -61,13 +57,13 @@ def size_of(payload: bytes) -> int:
     return len(payload) // 1024 * 1024
 
 
-def failure_in(answer: bytes) -> Failure | None:
+def failure_in(answer: bytes) -> MessageFailure | None:
     """Return the failure that an encoded result describes, if it does. Runs no code of the user."""
     if is_refusal(answer) or is_unknown(answer):
         try:
             open_answer(answer, (), "", 0)
         except RaftError as error:
-            return Failure.of(error)
+            return MessageFailure.of(error)
     return None
 
 
@@ -135,7 +131,7 @@ def name_of(deferred: bytes) -> str:
     return str(decode_value(deferred)[0])
 
 
-def resolve(machine: Replicated, deferred: bytes) -> Call | Failure:
+def resolve(machine: Replicated, deferred: bytes) -> Call | MessageFailure:
     """Match a deferred call with the newest body in use that takes its arguments. Check the
     result with `check_call` before it is proposed.
     """
@@ -143,7 +139,7 @@ def resolve(machine: Replicated, deferred: bytes) -> Call | Failure:
     method, version = machine._trioraft_methods.get(name), machine._trioraft.version
     owner = type(machine).__name__
     if not isinstance(method, Command):
-        return Failure("VersionError", f"{owner} has no command {repr_of(name)}")
+        return MessageFailure("VersionError", f"{owner} has no command {repr_of(name)}")
     retired = machine._trioraft_migrations.retired
     for number, body in sorted(method.bodies.items(), reverse=True):
         if number <= version < retired.get(body, version + 1):
@@ -151,7 +147,7 @@ def resolve(machine: Replicated, deferred: bytes) -> Call | Failure:
             if arguments is not None:
                 return Call(name, number, arguments)
     text = f"{owner}.{name}() does not take these arguments in version {version}, which is in use"
-    return Failure("VersionError", text)
+    return MessageFailure("VersionError", text)
 
 
 def _complete(body: Body, positional: list[Any], named: dict[str, Any]) -> dict[str, Any] | None:

@@ -18,7 +18,7 @@ from .._checking import PREFIX, check_exchange
 from .._methods import Call, CallCodec
 from .._results import encode_result, encode_unknown, encode_waiting
 from ._channels import LIBRARY, LIBRARY_MESSAGES_MAX, Position, key_of
-from ._deferred import Failure, name_of
+from ._deferred import MessageFailure, name_of
 from ._exchange import Exchange
 from ._transactions import UNLOCKED, outcome_topic
 
@@ -79,7 +79,9 @@ def _deliver(
     is_next = channels.accepted(source, birth, key) == tuple(previous)
     if is_next and not exchange.holds and _may_accept(exchange, source, key, message, failure):
         channels.accept(source, birth, key, Position(*position))
-        _receive(exchange, at, source, message, None if failure is None else Failure(*failure))
+        _receive(
+            exchange, at, source, message, None if failure is None else MessageFailure(*failure)
+        )
     return [*channels.accepted(source, birth, key)]
 
 
@@ -98,7 +100,7 @@ def _receive(
     at: ApplyContext,
     source: GroupId,
     message: list[Any],
-    failure: Failure | None,
+    failure: MessageFailure | None,
 ) -> None:
     transactions = exchange.transactions
     match message:
@@ -108,7 +110,7 @@ def _receive(
             exchange.tell(source, ["failed", name_of(call), handler, *failure], at)
         case ["failed", name, handler, *why]:
             what = f"message {name}() to group {source}"
-            exchange.handle_failure(what, handler, Failure(*why), at)
+            exchange.handle_failure(what, handler, MessageFailure(*why), at)
         case ["prepare", key, steps] if failure is None:
             transactions.enqueue(at, key, source, tuple(steps), ())
         case ["prepare", key, _] if failure is not None:
@@ -119,7 +121,7 @@ def _receive(
             transactions.decide(at, source, key, is_committed)
 
 
-def _aborted(group: GroupId | str, failure: Failure) -> TransactionAbortedError:
+def _aborted(group: GroupId | str, failure: MessageFailure) -> TransactionAbortedError:
     return TransactionAbortedError(
         f"group {group} cannot take part in the transaction: {failure.text}. Nothing was changed"
     )
@@ -154,12 +156,16 @@ def _close(
         if failure is None or (last is not None and message.number > last):
             exchange.channels.append(channel.kind, channel.target, message.payload, at)
         else:
-            _give_up(exchange, at, channel.target, message.payload, Failure(*failure))
+            _give_up(exchange, at, channel.target, message.payload, MessageFailure(*failure))
     return len(messages)
 
 
 def _give_up(
-    exchange: Exchange, at: ApplyContext, target: GroupId | str, payload: bytes, failure: Failure
+    exchange: Exchange,
+    at: ApplyContext,
+    target: GroupId | str,
+    payload: bytes,
+    failure: MessageFailure,
 ) -> None:
     """Handle a message that will not be delivered. A lost vote needs nothing: its coordinator
     aborts, or is gone, and then an operator settles the lock.
@@ -173,7 +179,9 @@ def _give_up(
         case ["decide", key, True]:
             exchange.record_failure(f"commit of transaction {key} in group {target}", failure, at)
         case ["failed", name, _, *why]:
-            exchange.record_failure(f"message {name}() from group {target}", Failure(*why), at)
+            exchange.record_failure(
+                f"message {name}() from group {target}", MessageFailure(*why), at
+            )
 
 
 def _fire(
@@ -196,7 +204,7 @@ def _fire(
         if failure is None:
             exchange.join(at, "timer", id, call)
         elif (timer := timers.remove(id)) is not None:
-            exchange.record_failure(f"timer {name_of(timer.call)}()", Failure(*failure), at)
+            exchange.record_failure(f"timer {name_of(timer.call)}()", MessageFailure(*failure), at)
     return id not in timers.waiting
 
 

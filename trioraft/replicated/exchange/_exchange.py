@@ -35,7 +35,7 @@ from .._results import encode_library_error, encode_locked
 from .._state import from_records, to_records
 from .._values import SortedDict
 from ._channels import LIBRARY, USER, Channels
-from ._deferred import Failure, failure_in, name_of
+from ._deferred import MessageFailure, failure_in, name_of
 from ._timers import Timer, Timers
 from ._transactions import Transactions
 
@@ -74,7 +74,7 @@ class Exchange:
 
     def __init__(self, machine: Replicated) -> None:
         self._machine = machine
-        self._failure: Failure | None = None
+        self._failure: MessageFailure | None = None
         self._draft: tuple[Channels, Timers] | None = None
         self._applying: Index = 0
         self.channels, self.timers = Channels(), Timers()
@@ -100,7 +100,7 @@ class Exchange:
     # --- for method bodies ------------------------------------------------------------------------
 
     @property
-    def failure(self) -> Failure | None:
+    def failure(self) -> MessageFailure | None:
         """The failure that the running error handler is called for."""
         return self._failure
 
@@ -258,7 +258,7 @@ class Exchange:
     ) -> None:
         call = CallCodec().decode(encoded)
         if (error := self.overload(call, 2)) is not None:
-            failure: Failure | None = Failure.of(error)
+            failure: MessageFailure | None = MessageFailure.of(error)
         else:
             failure = failure_in(self._machine._trioraft_apply(call, at))
         if failure is not None:
@@ -267,7 +267,7 @@ class Exchange:
     def _run_timer(self, at: ApplyContext, id: str, encoded: bytes) -> None:
         if (timer := self.timers.remove(id)) is None:
             return
-        self._failure = timer.failure and Failure(*timer.failure)
+        self._failure = timer.failure and MessageFailure(*timer.failure)
         try:
             answer = self._machine._trioraft_apply(CallCodec().decode(encoded), at)
         finally:
@@ -282,7 +282,7 @@ class Exchange:
         self.channels.append(LIBRARY, target, encode_value(message), at)
 
     def handle_failure(
-        self, what: str, handler: bytes | None, failure: Failure, at: ApplyContext
+        self, what: str, handler: bytes | None, failure: MessageFailure, at: ApplyContext
     ) -> None:
         """Schedule the error handler of a message, or record the failure if it has none."""
         if handler is None:
@@ -290,7 +290,7 @@ class Exchange:
         else:
             self.timers.add(Timer(at.time, None, handler, (failure.class_name, failure.text)))
 
-    def record_failure(self, what: str, failure: Failure, at: ApplyContext) -> None:
+    def record_failure(self, what: str, failure: MessageFailure, at: ApplyContext) -> None:
         self.failed += 1
         self.failures = (*self.failures, (at.time, what, *failure))[-_FAILURES_KEPT:]
 
