@@ -76,9 +76,8 @@ class Routes:
             return await group.find()
         except RaftError as error:
             self.forget(target)
-            if (is_certain := await _judge(pool, target, error)) is None:
-                raise
-            raise UnusableTargetError(error, is_certain=is_certain) from error
+            await _check_usable(pool, target, error)
+            raise
 
     def forget(self, target: GroupId | str) -> None:
         """Drop a route that has failed."""
@@ -92,20 +91,22 @@ class Routes:
         return cast(Directory, driver.machine).names.get(group.name) != group.id
 
 
-async def _judge(pool: ConnectionPool, target: GroupId | str, error: RaftError) -> bool | None:
-    """Return whether a target is certainly unusable, or None if `error` does not suggest that."""
-    if isinstance(error, ConfigError):
-        if "is not a Replicated subclass" in str(error):
-            return True
-        return False if "placement is not enabled" in str(error) else None
-    if not isinstance(error, GroupNotFoundError):
-        return None
+async def _check_usable(pool: ConnectionPool, target: GroupId | str, error: RaftError) -> None:
+    """Raise `UnusableTargetError` if that is why a search has failed with `error`."""
+    if not isinstance(error, ConfigError | GroupNotFoundError):
+        return
+    # NB: released nodes report this only as a `ConfigError` with this text.
+    if isinstance(error, ConfigError) and "is not a Replicated subclass" in str(error):
+        raise UnusableTargetError(error, is_certain=True) from error
     if isinstance(target, str) or is_named(target):
         try:
-            return True if await locate(pool, target) is None else None
-        except ConfigError:
-            return False  # no node has placement
-    return False if await _is_denied_by_all(pool, target) else None
+            group = await locate(pool, target)
+        except ConfigError:  # no node has placement
+            raise UnusableTargetError(error, is_certain=False) from error
+        if group is None:
+            raise UnusableTargetError(error, is_certain=True) from error
+    elif await _is_denied_by_all(pool, target):
+        raise UnusableTargetError(error, is_certain=False) from error
 
 
 async def _is_denied_by_all(pool: ConnectionPool, group_id: GroupId) -> bool:
@@ -113,10 +114,9 @@ async def _is_denied_by_all(pool: ConnectionPool, group_id: GroupId) -> bool:
     for addresses in pool.candidates(()):
         for address in addresses:
             with trio.move_on_after(pool.reach_timeout):
-                try:
-                    await (await pool.connection(address)).call("object", group_id)
-                except GroupNotFoundError as error:
-                    if "is not on node" in str(error):
-                        continue
+                try:  # unlike ``object``, this method also finds a replica that is not open
+                    await (await pool.connection(address)).call("group", group_id)
+                except GroupNotFoundError:
+                    continue
             return False
     return True
