@@ -13,7 +13,7 @@ from ._replica import Replica
 
 
 class Checker:
-    """Checks the calls of one batch. A returned failure is final. An exception calls for a retry."""
+    """Checks the calls of one batch. A failure is final. An exception calls for a retry."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica, self._machine = replica, replica.machine

@@ -42,9 +42,9 @@ class Tasks:
 
     def start(self, task: Callable[[], Awaitable[None]]) -> None:
         """Run a task in the background until it returns without an error."""
-        self._nursery.start_soon(self.insist, task, name=f"courier of group {self._group_id}")
+        self._nursery.start_soon(self._retry, task, name=f"courier of group {self._group_id}")
 
-    async def insist(self, task: Callable[[], Awaitable[None]]) -> None:
+    async def _retry(self, task: Callable[[], Awaitable[None]]) -> None:
         backoff = Backoff()
         while True:
             try:

@@ -158,18 +158,18 @@ class Exchange:
     # --- backlogs ---------------------------------------------------------------------------------
 
     @property
-    def _messages_load(self) -> float:
+    def messages_load(self) -> float:
         return _load_of_channels(self.channels)
 
     @property
-    def _timers_load(self) -> float:
+    def timers_load(self) -> float:
         return _load_of_timers(self.timers)
 
     def overload(self, call: Call, stage: int, *, of_timers: bool = True) -> BusyError | None:
         """Return the error for a call that may add to a backlog which has reached `stage`."""
-        if call.name in self.senders and self._messages_load >= stage:
+        if call.name in self.senders and self.messages_load >= stage:
             backlog, advice = f"{self.channels.backlog} undelivered messages", "check their targets"
-        elif of_timers and call.name in self.setters and self._timers_load >= stage:
+        elif of_timers and call.name in self.setters and self.timers_load >= stage:
             backlog, advice = f"{len(self.timers)} pending timers", "cancel some"
         else:
             return None

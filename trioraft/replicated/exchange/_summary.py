@@ -43,7 +43,7 @@ def summarize(exchange: Exchange, preferred: Collection[str]) -> Pending:
                 first.time,
             )
     lock, timer = exchange.transactions.locked(), next(exchange.timers.earliest(), None)
-    loads = {"messages": exchange._messages_load, "timers": exchange._timers_load}
+    loads = {"messages": exchange.messages_load, "timers": exchange.timers_load}
     return Pending(
         timers=len(exchange.timers),
         first_timer=None if timer is None else (timer[0], timer[1].due),
@@ -65,8 +65,7 @@ def state_of(exchange: Exchange, key: int) -> str | None:
         return "locked"
     if (outcome := exchange.transactions.outcomes.get(key)) is not None:
         return "committed" if decode_value(outcome)[0] else "aborted"
-    items = (item for _, item in exchange.line.items_from())
-    return "queued" if any(item[0] == "steps" and item[2] == key for item in items) else None
+    return "queued" if exchange.transactions.is_undecided(key) else None
 
 
 def undelivered_decision(exchange: Exchange, key: int, target: GroupId) -> str | None:
