@@ -87,7 +87,7 @@ async def test_a_full_backlog_is_no_violation(monkeypatch: pytest.MonkeyPatch) -
         await cluster.object.pay(2, 1)
         await cluster.delivered()
         with monkeypatch.context() as patched:
-            patched.setattr(Exchange, "_messages_load", 1)
+            patched.setattr(Exchange, "messages_load", 1)
             with pytest.raises(trioraft.BusyError):
                 await cluster.object.pay(2, 1)
             await cluster.settle()

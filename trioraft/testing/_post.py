@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from .._machine import ApplyContext
 from ..replicated import Call, CallCodec, Replicated, calls_of
-from ..replicated.exchange import Failure, Position, resolve
+from ..replicated.exchange import MessageFailure, Position, resolve
 from ..replicated.exchange._deferred import failure_in
 from ..wire import decode_value, encode_value
 
@@ -17,7 +17,7 @@ TIMERS: Final = "its timers"
 TRIAL: Final = "its result"
 """What is compared between replicas besides attributes."""
 
-_ABSENT: Final = Failure("GroupNotFoundError", "this group is not part of the check")
+_ABSENT: Final = MessageFailure("GroupNotFoundError", "this group is not part of the check")
 
 
 class Due(NamedTuple):
@@ -27,7 +27,7 @@ class Due(NamedTuple):
     """The position of its object."""
     call: Call
     time: float
-    failure: Failure | None = None
+    failure: MessageFailure | None = None
     """For an error handler, the failure that it handles."""
     sender: tuple[int, bytes | None] | None = None
     """For a message, the position of its source, and its error handler."""
@@ -122,8 +122,12 @@ class Post:
             due, target, id, timers = min(firsts)
             timer = timers.remove(id)
             if timer and isinstance(call := resolve(self._machines[target], timer.call), Call):
-                return Due(target, call, max(now, due), timer.failure and Failure(*timer.failure))
+                return Due(
+                    target, call, max(now, due), timer.failure and MessageFailure(*timer.failure)
+                )
 
-    def _fail(self, source: int, handler: bytes | None, failure: Failure, now: float) -> None:
+    def _fail(
+        self, source: int, handler: bytes | None, failure: MessageFailure, now: float
+    ) -> None:
         exchange = calls_of(self._machines[source]).begin_exchange()
         exchange.handle_failure("a message", handler, failure, ApplyContext(1, 0, 1, 1, now))
