@@ -390,6 +390,22 @@ async def test_named_groups(autojump_clock: trio.testing.MockClock) -> None:
         assert isinstance(names["jobs"], trioraft.Replicated)
 
 
+async def test_across_groups(autojump_clock, capsys):
+    page = "across_groups.md"
+    names = await run(page, {"__name__": __name__}, only=slice(1))
+    classes = [names[name] for name in ("Shop", "Stock", "Account", "Queue")]
+    placement = trioraft.PlacementConfig(objects=classes, directory=[1, 2, 3])
+    async with (
+        nodes(1, 2, 3, placement=placement) as (_, network),
+        trioraft.connect([ADDRESSES[1]], cluster_id="demo", network=network) as names["cluster"],
+    ):
+        await run(page, names, seconds=100, only=slice(1, None))
+    printed = re.findall(r"print\(.*\)  # (.*)", PAGES[page].read_text())
+    assert len(printed) == 3
+    assert capsys.readouterr().out.splitlines() == printed
+    await names["test_an_unpaid_order_expires"]()
+
+
 async def test_deployment() -> None:
     names = await run("deployment.md", {"trioraft": trioraft})
     assert isinstance(names["tls"], trioraft.TlsConfig)

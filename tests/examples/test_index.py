@@ -31,10 +31,11 @@ WITH_HELP = [
 ]
 RUN_ELSEWHERE = {
     "service.py": "test_service.py",
+    "shop.py": "test_shop.py",
     "stock.py": "test_from_pysyncobj.py",
     "stock_pysyncobj.py": "test_from_pysyncobj.py",
 }
-"""Programs that only run as part of a cluster, and the tests that start one."""
+"""Programs that need a cluster or virtual time, and the tests that run them."""
 
 
 def test_the_readme_lists_every_program_and_directory() -> None:
