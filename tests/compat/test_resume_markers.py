@@ -5,7 +5,7 @@ import pytest
 from .releases import ROOT, run
 from .test_directories import fsck
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 def test_a_directory_passes_between_old_and_current_code(release, tmp_path):
