@@ -295,6 +295,35 @@ def test_two_releases_of_a_class_agree():
     assert group.machine.items == [1, 1]
 
 
+def mailer(*fields):
+    """Return a release of a class whose messages and timers carry a record with these fields."""
+    mail = dataclasses.make_dataclass("Mail", fields)
+
+    class Mailer(Replicated):
+        @command
+        def put(self, item: list[mail]): ...
+
+        @command
+        def post(self, length: int):
+            item = [mail("x" * length)]
+            self.context.send(2, Mailer.put, item).on_error(Mailer.put, item=item)
+            self.context.call_later(1, Mailer.put, item)
+
+    return Mailer
+
+
+def test_a_new_field_does_not_change_when_a_backlog_is_full():
+    sizes = []
+    for added in ([], [("signature", str, "s" * 100)]):
+        group = Group(1, mailer(("text", str), *added), compare_every=1000)
+        for length in range(900, 2200, 50):
+            group.call("post", length)
+        sizes.append((group.exchange.channels.backlog_bytes, group.exchange.timers.size))
+        group.close("u#2", failure=None)
+        assert group.exchange.channels.backlog_bytes == sizes[-1][0] > 26 * 1024
+    assert sizes[0] == sizes[1]
+
+
 class Migrating(Release1):
     @command(version=2)
     def put(self, item):

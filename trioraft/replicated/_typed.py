@@ -414,6 +414,20 @@ def names_used(packed: Any) -> Iterator[tuple[str, str]]:
             yield from names_used(item)
 
 
+def without_defaults(packed: Any) -> Any:
+    """Reduce each record to the fields that are not at their defaults. Unlike the packed value, the
+    result is the same for a release that has added a field or renamed the class.
+    """
+    if type(packed) is dict:
+        return {key: without_defaults(item) for key, item in packed.items()}
+    if type(packed) is not list:
+        return packed
+    if packed[0] != RECORD:
+        return [*map(without_defaults, packed)]
+    _, _, fields, *rest = packed
+    return [without_defaults(fields[name]) for name in fields if not rest or name not in rest[0]]
+
+
 def member_name(plain: Any) -> str:
     """Return the name by which a group knows the enum member with this plain form."""
     return f"({plain!r})"

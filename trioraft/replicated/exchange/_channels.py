@@ -20,8 +20,9 @@ from zlib import crc32
 
 from ..._machine import ApplyContext
 from ..._types import GroupId
+from ...wire import decode_value
 from .._values import SortedDict
-from ._deferred import size_of
+from ._deferred import KIB, size_of
 
 USER: Final = "u"
 LIBRARY: Final = "l"
@@ -137,7 +138,7 @@ class Channels:
         number, mark = channel.sent[0] + 1, crc32(stamp.encode(), channel.sent[1])
         self.outgoing[key] = tuple(channel._replace(sent=(number, mark)))
         self.messages[_place(key, number)] = number, mark, at.time, payload
-        self._count(key, 1, size_of(payload))
+        self._count(key, 1, payload)
         self._touch(key)
         return key, number
 
@@ -145,7 +146,8 @@ class Channels:
         """Replace the payload of a message that the running entry has added."""
         message = Message(*self.messages[_place(key, number)])
         self.messages[_place(key, number)] = tuple(message._replace(payload=payload))
-        self._count(key, 0, size_of(payload) - size_of(message.payload))
+        self._count(key, -1, message.payload)
+        self._count(key, 1, payload)
 
     def has_sent(self, key: str, position: Position) -> bool:
         """Whether a target's position is the confirmed one or that of an unconfirmed message."""
@@ -160,7 +162,7 @@ class Channels:
         if channel is None or channel.birth != birth or not self.has_sent(key, position):
             return
         for number in range(channel.confirmed[0] + 1, position.number + 1):
-            self._count(key, -1, -size_of(self.messages.pop(_place(key, number))[3]))
+            self._count(key, -1, self.messages.pop(_place(key, number))[3])
         self.outgoing[key] = tuple(channel._replace(confirmed=(*position,), target_id=target_id))
 
     def close(self, key: str) -> list[Message]:
@@ -168,15 +170,18 @@ class Channels:
         messages = [*self.pending(key)]
         for message in messages:
             del self.messages[_place(key, message.number)]
-            self._count(key, -1, -size_of(message.payload))
+            self._count(key, -1, message.payload)
         del self.outgoing[key]
         self._touch(key)
         return messages
 
-    def _count(self, key: str, count: int, size: int) -> None:
+    def _count(self, key: str, sign: int, payload: bytes) -> None:
+        """Add a message to the backlog, or subtract it."""
         if key.startswith(USER):
-            self.backlog += count
-            self.backlog_bytes += size
+            self.backlog += sign
+            if len(payload) >= KIB:
+                _, call, handler = decode_value(payload)
+                self.backlog_bytes += sign * (size_of(call) + size_of(handler or b""))
 
     # --- at the target ----------------------------------------------------------------------------
 

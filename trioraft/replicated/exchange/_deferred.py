@@ -25,10 +25,12 @@ from ...wire import decode_value, encode_value
 from .._checking import BYTES_MAX
 from .._methods import Body, Call, Command
 from .._results import is_refusal, is_unknown, open_answer
+from .._typed import is_typed, without_defaults
 
 if TYPE_CHECKING:
     from .._replicated import Replicated
 
+KIB: Final = 1024
 _TEXT_MAX: Final = 1000
 
 _signature: Final = functools.lru_cache(maxsize=1024)(inspect.signature)
@@ -50,11 +52,18 @@ class MessageFailure(NamedTuple):
         return cls(type(error).__name__, str(error)[:_TEXT_MAX])
 
 
-def size_of(payload: bytes) -> int:
-    """Return what a deferred call adds to a backlog. Only whole KiB count, because a new field of
-    an argument makes it slightly larger on the replicas that have been upgraded.
+def size_of(deferred: bytes) -> int:
+    """Return what a deferred call adds to a backlog: the whole KiB of its arguments.
+
+    NB: replicas must agree on when a backlog is full, also if only some have a release that adds a
+    field to an argument. So fields at their defaults do not count.
     """
-    return len(payload) // 1024 * 1024
+    if len(deferred) < KIB:
+        return 0
+    _, positional, named = decode_value(deferred)
+    given = [*positional, *named.values()]
+    kept = [without_defaults(each) if is_typed(each) else each for each in given]
+    return len(encode_value(kept)) // KIB * KIB
 
 
 def failure_in(answer: bytes) -> MessageFailure | None:
