@@ -230,6 +230,16 @@ async def test_an_unavailable_coordinator_and_an_older_node(
         assert 1 not in [each["node"] for each in document["missed"]]
 
 
+async def test_a_coordinator_that_is_not_open_is_not_absent(recovered, tmp_path, addresses):
+    async with open_survivor(recovered, tmp_path, addresses, groups=[3]) as (node, cli):
+        for node_id in (2, 3):
+            await node.forget_node(node_id, force=True)
+        document = (await cli("in-doubt", "--json")).document
+        [found] = document["transactions"]
+        assert (document["missed"], found["coordinator"]["state"]) == ([], "unavailable")
+        assert (await cli("settle", found["id"], "abort", "--yes")).code == 1
+
+
 async def test_ordinary_traffic_is_not_in_doubt(autojump_clock):
     def placement(_):
         return trioraft.PlacementConfig(objects=[Account], directory=[1, 2, 3])

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import trio
 
-from ..._errors import BusyError, ConfigError, check_flag, repr_of
+from ..._errors import BusyError, ConfigError, GroupNotFoundError, check_flag, repr_of
 from ..._types import EntryId, GroupId
 from ...group import Driver, driver_of, pending_of
 from ...replicated.exchange import (
@@ -66,7 +66,12 @@ async def _read(driver: Driver, read: Callable[[Exchange], T]) -> T | None:
 async def _read_current(
     manager: MultiRaftManager, group_id: GroupId, read: Callable[[Exchange], T]
 ) -> T | None:
-    group = manager.get_group(group_id)
+    try:
+        group = manager.get_group(group_id)
+    except GroupNotFoundError as error:
+        # NB: the service has found its data. Reporting it as absent would let an operator
+        # contradict a decision in its log.
+        raise BusyError(str(error)) from error
     await group.read_barrier()
     return await _read(driver_of(group), read)
 
