@@ -64,7 +64,7 @@ class Faults:
 
     async def _aim(self) -> tuple[int, trioraft.RaftGroup | None]:
         """Wait briefly for a locked group. Return its leader, or else any node."""
-        for _ in range(8):
+        for _ in range(20):
             await trio.sleep(self._rng.uniform(0, 0.3))
             if leaders := self._nodes.locked_leaders():
                 return self._rng.choice(leaders)

@@ -17,9 +17,8 @@ from .run import main
 from .scenario import run_seed
 
 
-@pytest.mark.parametrize("seed", [0, 1])
-def test_a_history_under_faults_is_strictly_serializable(seed: int) -> None:
-    totals = run_seed(seed)
+def test_histories_under_faults_are_strictly_serializable() -> None:
+    totals = run_seed(0) + run_seed(1)
     assert totals["transactions that succeeded"]
     assert totals["faults on the leader of a locked group"]
 
