@@ -51,10 +51,10 @@ def check_write(
         raise ConfigError(f"a call can change {BATCH_MAX} keys: split it over several calls")
     for key, value in put.items():
         if value is None:
-            raise ConfigError(f"the value of key {repr_of(key)} is None: delete the key instead")
+            raise ConfigError(f"the value of key {repr_of(key)} is None, which a map cannot store")
     for key in delete:
         if key in put:
-            raise ConfigError(f"key {repr_of(key)} is in both `put` and `delete`: choose one")
+            raise ConfigError(f"key {repr_of(key)} is both put and deleted: choose one")
     if ttl is not None and (type(ttl) not in (int, float) or not 0 < ttl < math.inf):
         raise ConfigError(f"ttl must be a positive number of seconds or None, not {repr_of(ttl)}")
 
