@@ -32,8 +32,8 @@ WAKE_SECONDS: Final = 1.0
 @attrs.define
 class Entry:
     body: Any
-    due: tuple[float, int]
-    """The due time in milliseconds, and the index of the command that set it."""
+    due: tuple[float, int, float]
+    """The due time to the millisecond, the index of the command that set it, and the exact time."""
     attempts: int = 0
     key: int | None = None
 
@@ -63,7 +63,7 @@ class Model:
 
     def take(self, key: int, lease: float) -> tuple[str, Any, int, int] | None:
         for id, job in sorted(self.jobs.items(), key=lambda item: item[1].due):
-            if job.due[0] > self._after(0)[0]:
+            if job.due[2] > self.time:
                 break
             self.totals["expired leases"] += job.key is not None
             if job.attempts == ATTEMPTS:
@@ -96,8 +96,8 @@ class Model:
         job = self.jobs[self._held(key)]
         job.attempts, job.key, job.due = job.attempts - 1, None, self._after(0)
 
-    def _after(self, seconds: float) -> tuple[float, int]:
-        return round(self.time + seconds, 3), self.index
+    def _after(self, seconds: float) -> tuple[float, int, float]:
+        return round(self.time + seconds, 3), self.index, self.time + seconds
 
     def _bury(self, id: str) -> None:
         del self.jobs[id]

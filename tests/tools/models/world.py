@@ -8,11 +8,13 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
+from unittest import mock
 
 import attrs
 import trio
 
 from trioraft import GroupStoppedError, OutcomeUnknownError, connect
+from trioraft.replicated import _calls
 from trioraft.testing import PropertyViolation, RaftCluster, raft_cluster
 from trioraft.testing.cluster._world import wall_clock_skew
 
@@ -134,10 +136,12 @@ class World:
 @asynccontextmanager
 async def open_world(make: Callable[[], Any], seed: int) -> AsyncIterator[World]:
     """Run a cluster for the duration of the block, with all the checks of `raft_cluster`."""
-    async with raft_cluster(make, seed=seed) as cluster, trio.open_nursery() as nursery:
-        world = World(cluster, nursery)
-        try:
-            yield world
-        finally:
-            world.end()
+    # A fault at the start keeps the feature level down for longer than calls wait for it.
+    with mock.patch.object(_calls, "_LEVEL_CHECKS", 1000):
+        async with raft_cluster(make, seed=seed) as cluster, trio.open_nursery() as nursery:
+            world = World(cluster, nursery)
+            try:
+                yield world
+            finally:
+                world.end()
     world.totals["elections"] += cluster.reached["elections"]
