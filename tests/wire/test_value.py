@@ -226,3 +226,14 @@ def test_random_bytes_give_a_value_or_a_wire_error(data: bytes) -> None:
     except WireError:
         return
     encode_value(value)
+
+
+@pytest.mark.parametrize("edge", [0, 24, 2**8, 2**16, 2**32, 2**63])
+def test_the_fast_paths_for_integers_agree_with_cbor2(edge: int) -> None:
+    for number in (edge - 1, edge, edge + 1):
+        data = cbor2.dumps(number)
+        assert encode_value(number) == data
+        assert decode_value(data) == number
+        for damaged in (data[:-1], data + b"\0"):
+            with pytest.raises(WireError):
+                decode_value(damaged)

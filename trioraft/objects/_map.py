@@ -337,7 +337,7 @@ class Map(WithQuota, Generic[V]):
         expire the keys and query again.
         """
         answer, expires = await ask(*args, **kwargs)
-        if expires <= self._trioraft.time():
+        if expires < math.inf and expires <= self._trioraft.time():  # the clock is slow to read
             with suppress(NotAllowedError):  # a read-only client gets the stale result
                 await self.expire()
                 answer, _ = await ask(*args, **kwargs)

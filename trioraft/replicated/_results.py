@@ -296,6 +296,8 @@ def open_answer(
     """
     if not isinstance(answer, bytes):
         return answer.value
+    if answer.startswith(_RESULT_HEAD):  # the decoder is much slower for a list
+        return unpack(decode_value(answer[len(_RESULT_HEAD) :]))
     match decode_value(answer):
         case [_Kind.RESULT, value]:
             return unpack(value)

@@ -164,6 +164,8 @@ _STRINGS: Final = {
 """Maps the initial byte of a CBOR string to the offset of its content. The low five bits are either
 the length or the size of the length field.
 """
+_UNSIGNED: Final = {low: _STRINGS[_BYTES + low] for low in range(28)}
+"""Maps the initial byte of an unsigned CBOR integer to its encoded size."""
 
 
 def encode_value(value: Any) -> bytes:
@@ -172,6 +174,12 @@ def encode_value(value: Any) -> bytes:
     Raises:
         WireError: `value` or something in it is not serializable. The message names its type.
     """
+    # NB: fast path for versions and counts, which most commands return. Creating an encoder takes
+    # several times as long.
+    if type(value) is int and 0 <= value < 1 << 32:
+        if value < 1 << 8:
+            return value.to_bytes() if value < 24 else b"\x18" + value.to_bytes()
+        return b"\x19" + value.to_bytes(2) if value < 1 << 16 else b"\x1a" + value.to_bytes(4)
     if type(value) not in _SCALARS:
         _check(value, VALUE_DEPTH_MAX)
     try:
@@ -197,6 +205,8 @@ def decode_value(data: bytes | memoryview) -> Any:
                 return data[start:] if data[0] < _TEXT else data[start:].decode()
             except UnicodeDecodeError:
                 pass
+    elif data and _UNSIGNED.get(data[0]) == len(data):
+        return data[0] if len(data) == 1 else int.from_bytes(data[1:], "big")
     value = decode_strict(data, depth_max=VALUE_DEPTH_MAX)
     # Reject untagged CBOR that is not a serializable value: `undefined`, other simple values, and
     # containers as keys.
