@@ -453,7 +453,9 @@ class RaftCluster(Generic[T]):
             objects.append(client.open(address, kind))
         await self._find_groups()
         ids = {name: group_id for group_id, name in self._groups.names.items()}
-        self.group_ids = tuple(ids.get(address, address) for address in self._program)
+        self.group_ids = tuple(
+            ids[each] if isinstance(each, str) else each for each in self._program
+        )
         self.objects = tuple(objects)
         if self._placement is not None:
             await self.settle()  # all replicas exist before the first fault
