@@ -214,7 +214,8 @@ class Cluster(DeprecatedClusterMembers, Transactor):
             PlacementError: too few nodes can host the group.
             GroupExistsError: a different group has this name.
             NotAllowedError: the client may not create the group, or may not use it.
-            ConfigError: an argument is invalid, or the contacted node has no placement configured.
+            ConfigError: an argument is invalid, the nodes cannot instantiate or store the class, or
+                the contacted node has no placement configured.
             NotLeaderError: the group directory did not respond within `patience`.
             TransportError: no node is reachable.
 

@@ -359,7 +359,9 @@ class MultiRaftManager(ManagerBase, Transactor):
             PlacementError: too few nodes can host the group. The message gives each node's reason.
             GroupExistsError: a different group has this name.
             GroupNotFoundError: the group was deleted during the call.
-            ConfigError: an argument is invalid, or placement is not enabled on this node.
+            ConfigError: an argument is invalid, or placement is not enabled on this node. Also if
+                the class's `__init__` raises or sets an attribute that cannot be stored. The group
+                then stays listed, and starts when the nodes have a corrected class.
             GroupStoppedError: the group directory is not running on this node.
 
         *Cancellation:* the group may still be created. Calling again returns it.

@@ -57,6 +57,7 @@ from ...replicated import Call, Replicated, library_method, upgrade_to
 from ...sessions import Waiter
 from ...wire import RequestKind
 from .._config import PlacementConfig
+from .._hosting import check_machine
 from ._decommission import Decommissioner
 from ._directory import (
     DIRECTORY,
@@ -141,11 +142,32 @@ class Placement:
                     raise
                 await trio.sleep(self._election_timeout / 2)
         await driver_of(group).retries.read(group.read_barrier)
-        while group_id in directory.groups and not directory.groups[group_id]["has_begun"]:
-            await group.wait_applied(_applied(group) + 1)
+        with trio.move_on_after(3 * self._election_timeout) as waiting:
+            await _wait_created(directory, group, group_id)
+        if waiting.cancelled_caught:
+            self._check_class(name, group_id, class_name)
+            await _wait_created(directory, group, group_id)
         if group_id not in directory.groups:
             raise GroupNotFoundError(f"group {name!r} was deleted while it was being created")
         return directory.describe(group_id)
+
+    def _check_class(self, name: str, group_id: GroupId, class_name: str) -> None:
+        """Raise a `ConfigError` if a new group cannot start because of its class.
+
+        Its members only log that, and this node may not be one, so it makes an object of its own.
+        That runs the user's code once more, so do it only for a group that is late.
+        """
+        kind = next((each for each in self._config.objects if each.__name__ == class_name), None)
+        if kind is None:
+            return
+        try:
+            check_machine(group_id, kind())
+        except Exception as error:  # user code
+            raise ConfigError(
+                f"group {name!r} cannot start, because {class_name}() is unusable on node"
+                f" {self._me}: {explain(error)}. Correct the class and restart the nodes, or delete"
+                " the group"
+            ) from error
 
     async def resize(self, name: str, replicas: int) -> None:
         """See `MultiRaftManager.resize_group`."""
@@ -708,6 +730,12 @@ class Placement:
             if directory.is_balancing and not self._moves and not directory.changing:
                 await directory.balanced()
         self._moves = await start_moves(directory, self._moves, live)
+
+
+async def _wait_created(directory: Directory, group: RaftGroup, group_id: GroupId) -> None:
+    """Wait until a new group is available or deleted. `group` is the directory's."""
+    while group_id in directory.groups and not directory.groups[group_id]["has_begun"]:
+        await group.wait_applied(_applied(group) + 1)
 
 
 def _applied(group: RaftGroup) -> int:

@@ -1,0 +1,40 @@
+"""Creating a named group whose class no node can use."""
+
+import pytest
+
+from tests.client.kit import connect
+from trioraft import ConfigError, PlacementConfig, Replicated, query
+
+from .test_placement import placing
+
+
+class Tags(Replicated):
+    empty = staticmethod(set)
+
+    def __init__(self):
+        self.tags = self.empty()
+
+    @query
+    def count(self):
+        return len(self.tags)
+
+
+@pytest.mark.parametrize(
+    ("empty", "cause"), [(set, "attribute 'tags'"), (lambda: 1 / 0, "division by zero")]
+)
+async def test_the_caller_learns_why_and_a_correction_starts_the_group(
+    autojump_clock, monkeypatch, empty, cause
+):
+    monkeypatch.setattr(Tags, "empty", staticmethod(empty))
+    config = PlacementConfig(objects=[Tags], directory=[1])
+    async with placing(2, seconds=60, placement=lambda _: config) as cluster:
+        async with connect(cluster) as client:
+            for caller in client, cluster.nodes[1].up, cluster.nodes[2].up:  # one is not a member
+                with pytest.raises(ConfigError, match=f"group 'tags' cannot start.*{cause}"):
+                    await caller.create_group("tags", Tags, replicas=1)
+        monkeypatch.setattr(Tags, "empty", staticmethod(list))
+        for node_id in cluster.node_ids:
+            await cluster.quit(node_id)
+            await cluster.start(node_id)
+        async with connect(cluster) as client:
+            assert await (await client.create_group("tags", Tags, replicas=1)).count() == 0
