@@ -9,7 +9,7 @@ from trioraft import Replicated, command, migration
 from trioraft.objects import Lock, Map, Queue
 from trioraft.replicated import TRIAL, UPGRADE, Call, open_answer
 from trioraft.replicated._results import condition_of
-from trioraft.replicated.exchange import _entries, _exchange, _transactions, resolve
+from trioraft.replicated.exchange import _entries, _exchange, _transactions, defer, resolve
 
 from .kit import Account, Group, encode, settle
 
@@ -37,6 +37,24 @@ def test_a_failure_reaches_the_handler(groups):
     two.deliver(one)
     one.fire()
     assert one.machine.failures == [(-11, "ValueError", "overdrawn")]
+
+
+def test_a_failed_handler_is_not_reported_as_a_timer(groups):
+    one, two = groups
+    one.call("pay", 2, -11)
+    one.call("add_later", "fee", 0, -11)
+    one.machine.failures = None  # makes the handler raise
+    settle(one, two)
+    assert [each[1] for each in one.exchange.failures] == ["timer add()", "error handler note()"]
+
+
+@pytest.mark.parametrize(
+    ("method", "text"),
+    [(Account.get, r"the query Account.get\(\)"), (Map.put_many, r"Map.put_many\(\), which is")],
+)
+def test_a_method_that_is_not_a_command_is_named(method, text):
+    with pytest.raises(TypeError, match=f"pass a command, such as Shop.cancel, not {text}"):
+        defer(method, (), {})
 
 
 def test_a_timer_is_replaced_and_never_early(groups):

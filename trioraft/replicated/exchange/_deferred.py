@@ -23,7 +23,7 @@ from ..._errors import (
 )
 from ...wire import decode_value, encode_value
 from .._checking import BYTES_MAX
-from .._methods import Body, Call, Command
+from .._methods import Body, Call, Command, Query
 from .._results import is_refusal, is_unknown, open_answer
 from .._typed import is_typed, without_defaults
 
@@ -88,7 +88,7 @@ def defer(method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
     machine = getattr(method, "__self__", None)
     method = getattr(method, "_trioraft_method", method)  # `self.cancel` for `Shop.cancel`
     if not isinstance(method, Command):
-        raise TypeError(f"pass a command, such as Shop.cancel, not {repr_of(method)}")
+        raise TypeError(f"pass a command, such as Shop.cancel, not {_describe(method)}")
     if method.is_operation:
         raise ConfigError(f"{method.body.name}() is for operators, and must be called directly")
     args, kwargs, _ = method.convert(machine, args, kwargs)
@@ -99,6 +99,15 @@ def defer(method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
             f" {BYTES_MAX}: split it"
         )
     return call
+
+
+def _describe(method: object) -> str:
+    """Say what was passed in place of a command. Methods like `Map.put_many` look like one."""
+    if isinstance(method, Query):
+        return f"the query {method.body.name}()"
+    if inspect.isroutine(method):
+        return f"{method.__qualname__}(), which is not marked with @command"
+    return repr_of(method)
 
 
 def _pack(

@@ -204,7 +204,7 @@ def _fire(
         if failure is None:
             exchange.join(at, "timer", id, call)
         elif (timer := timers.remove(id)) is not None:
-            exchange.record_failure(f"timer {name_of(timer.call)}()", MessageFailure(*failure), at)
+            exchange.record_failure(timer.describe(), MessageFailure(*failure), at)
     return id not in timers.waiting
 
 

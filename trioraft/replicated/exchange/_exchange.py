@@ -35,7 +35,7 @@ from .._results import encode_library_error, encode_locked
 from .._state import from_records, to_records
 from .._values import SortedDict
 from ._channels import LIBRARY, USER, Channels
-from ._deferred import MessageFailure, failure_in, name_of
+from ._deferred import MessageFailure, failure_in
 from ._timers import Timer, Timers
 from ._transactions import Transactions
 
@@ -273,7 +273,7 @@ class Exchange:
         finally:
             self._failure = None
         if (failure := failure_in(answer)) is not None:
-            self.record_failure(f"timer {name_of(timer.call)}()", failure, at)
+            self.record_failure(timer.describe(), failure, at)
 
     # --- failures ---------------------------------------------------------------------------------
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from .._values import SortedDict
-from ._deferred import size_of
+from ._deferred import name_of, size_of
 
 
 class Timer(NamedTuple):
@@ -21,6 +21,10 @@ class Timer(NamedTuple):
     """The deferred call."""
     failure: tuple[str, str] | None
     """For an error handler, the failure that it handles."""
+
+    def describe(self) -> str:
+        """Name the call for a failure report."""
+        return f"{'timer' if self.failure is None else 'error handler'} {name_of(self.call)}()"
 
 
 class Timers:
