@@ -4,6 +4,7 @@ import pytest
 
 from tests.client.kit import connect
 from trioraft import ConfigError, PlacementConfig, Replicated, query
+from trioraft.objects import ReplicatedDatabase
 
 from .test_placement import placing
 
@@ -38,3 +39,13 @@ async def test_the_caller_learns_why_and_a_correction_starts_the_group(
             await cluster.start(node_id)
         async with connect(cluster) as client:
             assert await (await client.create_group("tags", Tags, replicas=1)).count() == 0
+
+
+async def test_a_database_needs_a_real_disk(autojump_clock):
+    class Rows(ReplicatedDatabase):
+        pass
+
+    config = PlacementConfig(objects=[Rows], directory=[1])
+    async with placing(1, seconds=60, placement=lambda _: config) as cluster:
+        with pytest.raises(ConfigError, match=r"cannot start.*not on a real disk"):
+            await cluster.nodes[1].up.create_group("rows", Rows, replicas=1)

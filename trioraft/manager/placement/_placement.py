@@ -51,7 +51,7 @@ from ..._types import GroupId, GroupKey, NodeId
 from ...client import PLACED_IDS, PlacedGroup, PlannedMove, check_name
 from ...core import Campaign
 from ...group import RaftGroup, driver_of
-from ...objects import untyped
+from ...objects import ReplicatedDatabase, place_database, untyped
 from ...observe import Repeats
 from ...replicated import Call, Replicated, library_method, upgrade_to
 from ...sessions import Waiter
@@ -161,7 +161,10 @@ class Placement:
         if kind is None:
             return
         try:
-            check_machine(group_id, kind())
+            check_machine(group_id, machine := kind())
+            if isinstance(machine, ReplicatedDatabase):  # this touches no file
+                path = self._storage.machine_directory(group_id)
+                place_database(group_id, machine, path, is_new=False)
         except Exception as error:  # user code
             raise ConfigError(
                 f"group {name!r} cannot start, because {class_name}() is unusable on node"
