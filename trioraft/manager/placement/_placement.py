@@ -168,8 +168,7 @@ class Placement:
         except Exception as error:  # user code
             raise ConfigError(
                 f"group {name!r} cannot start, because {class_name}() is unusable on node"
-                f" {self._me}: {explain(error)}. Correct the class and restart the nodes, or delete"
-                " the group"
+                f" {self._me}: {explain(error)}. Correct the class and restart the nodes"
             ) from error
 
     async def resize(self, name: str, replicas: int) -> None:
