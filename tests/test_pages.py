@@ -183,10 +183,16 @@ async def test_replicated_objects(autojump_clock):
         names = {"trioraft": trioraft, "trio": trio, "counter": counter}
         names = await run("replicated_objects.md", names)
         assert await counter.add(0) == 5
-        thermometer = names["Thermometer"]()
-        await managers[1].add_group(8, thermometer, members={1})
-        await thermometer.set(30.5)
-        assert await thermometer.wait_above(30) == 30.5
+        orders = names["Orders"]()
+        await managers[1].add_group(8, orders, members={1})
+
+        async def ship_later() -> None:
+            await trio.sleep(1)
+            await orders.ship("a17", "X1")
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(ship_later)
+            assert await orders.tracking_code("a17") == "X1"
 
 
 async def test_typed_values(autojump_clock: trio.testing.MockClock) -> None:
