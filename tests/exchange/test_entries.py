@@ -524,3 +524,20 @@ def test_a_draining_group_takes_part_in_no_transaction(groups, place):
     one.begin(8, (one, "add", 1), (two, "add", 1))
     one.deliver(two)
     assert not groups[place].entry("drain", seconds=5.0)
+
+
+class Careless(Replicated):
+    @trioraft.query
+    def peek(self) -> None:
+        self.context.send(2, Account.add, 1)
+
+    @command
+    def misaddress(self) -> None:
+        self.context.send(-1, Account.add, 1)
+
+
+def test_a_query_in_a_transaction_cannot_send():
+    group = Group(1, Careless)
+    assert b"peek() is a query" in group.begin(7, (group, "peek"))
+    with pytest.raises(trioraft.CommandFailedError, match="a group id"):
+        group.call("misaddress")

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, ParamSpec
 
-from .._errors import ConfigError, check_seconds, repr_of
+from .._errors import ConfigError, check_seconds, check_whole, repr_of
 from .._machine import ApplyContext
 from .._types import GroupId
 from ._checking import check_exchange
-from ._methods import Command
+from ._methods import Command, Query
 from ._waiting import check_topic
 from .exchange import Exchange, MessageFailure, defer
 
@@ -83,7 +83,9 @@ class CommandContext(ApplyContext):
             ConfigError: `group` is invalid, or this object is a database.
             EntryTooLargeError, BusyError: as for `call_later`.
         """
-        if type(group) is not int or not 0 <= group < 2**63:
+        if type(group) is int:
+            check_whole("a group id", group, 0, 2**63 - 1)
+        else:
             _check_name("group", group)
         call = defer(method, args, kwargs)
         exchange, command = self._exchange()
@@ -112,7 +114,10 @@ class CommandContext(ApplyContext):
         running = self._calls.running
         if running is None or running.context != self:
             raise RuntimeError("this context belongs to a command that has ended")
-        return self._calls.begin_exchange(), self._calls.applied_name
+        name = self._calls.applied_name
+        if isinstance(self._calls._machine._trioraft_methods.get(name), Query):  # in a transaction
+            raise TypeError(f"{name}() is a query: only a command can use timers and messages")
+        return self._calls.begin_exchange(), name
 
 
 class SentMessage:
