@@ -94,8 +94,9 @@ async def test_a_semaphore_admits_as_many_holders_as_it_has_slots(
                 assert grant.place not in {one.place for one in inside}
                 inside.append(grant)
                 most = max(most, len(inside))
+                await trio.sleep(0.5)  # others that were granted a slot have entered by now
                 assert set(await semaphore.holders()) == {one.token for one in inside}
-                await trio.sleep(1)
+                await trio.sleep(0.5)
                 inside.remove(grant)
 
         async with trio.open_nursery() as nursery:

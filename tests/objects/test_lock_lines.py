@@ -33,8 +33,6 @@ from .test_lock import locks
 
 TTL = 4.0
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
-
 
 async def entries(cluster: ObjectCluster) -> int:
     return await (await cluster.leader()).group().read_barrier()
@@ -75,7 +73,9 @@ async def dying(cluster: ObjectCluster, callers: int) -> AsyncIterator[None]:
 
 
 @pytest.mark.parametrize("make", [Lock, partial(Semaphore, 2)])
-async def test_waiters_are_served_in_order_for_three_entries_each(make: Any) -> None:
+async def test_waiters_are_served_in_order_for_three_entries_each(
+    autojump_clock, make: Any
+) -> None:
     order: list[str] = []
     owners = [str(number) for number in range(20)]
     async with locks(make) as (cluster, lock), connect(cluster) as client:
@@ -97,7 +97,7 @@ async def test_waiters_are_served_in_order_for_three_entries_each(make: Any) -> 
         assert calls_of(lock).local._times == {}
 
 
-async def test_idle_waiters_write_nothing_and_leave_together() -> None:
+async def test_idle_waiters_write_nothing_and_leave_together(autojump_clock) -> None:
     async with locks() as (cluster, lock), cluster.object(2).hold(ttl=90):
         async with trio.open_nursery() as nursery:
             for _ in range(50):
@@ -112,7 +112,9 @@ async def test_idle_waiters_write_nothing_and_leave_together() -> None:
 
 
 @pytest.mark.parametrize("callers", [1, 20])
-async def test_one_attempt_gets_the_lock_of_a_dead_process_after_one_period(callers: int) -> None:
+async def test_one_attempt_gets_the_lock_of_a_dead_process_after_one_period(
+    autojump_clock, callers: int
+) -> None:
     async with locks() as (cluster, _):
         async with dying(cluster, callers):
             began = trio.current_time()
@@ -124,6 +126,7 @@ async def test_one_attempt_gets_the_lock_of_a_dead_process_after_one_period(call
 
 @pytest.mark.parametrize("holder_dies", [True, False])
 async def test_dead_waiters_cost_one_period_and_live_ones_keep_their_order(
+    autojump_clock,
     holder_dies: bool,
 ) -> None:
     order: list[str] = []
@@ -148,7 +151,7 @@ async def test_dead_waiters_cost_one_period_and_live_ones_keep_their_order(
         assert await lock.waiters() == []
 
 
-async def test_short_waits_get_past_a_dead_line() -> None:
+async def test_short_waits_get_past_a_dead_line(autojump_clock) -> None:
     async with locks() as (cluster, _):
         async with dying(cluster, 5):
             began = trio.current_time()
@@ -156,7 +159,7 @@ async def test_short_waits_get_past_a_dead_line() -> None:
             assert trio.current_time() < began + 1.25 * TTL + 0.5
 
 
-async def test_a_waiter_that_was_cut_off_joins_again() -> None:
+async def test_a_waiter_that_was_cut_off_joins_again(autojump_clock) -> None:
     order: list[str] = []
     async with locks() as (cluster, lock):
         async with trio.open_nursery() as nursery:
@@ -171,7 +174,9 @@ async def test_a_waiter_that_was_cut_off_joins_again() -> None:
         assert order == ["next", "slow"]
 
 
-async def test_a_jump_of_the_wall_clock_frees_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_jump_of_the_wall_clock_frees_nothing(
+    autojump_clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     follow = NodeClock.follow_wall_clock
 
     def jump(clock: NodeClock) -> None:
@@ -193,7 +198,7 @@ async def test_a_jump_of_the_wall_clock_frees_nothing(monkeypatch: pytest.Monkey
         assert (order, await lock.waiters()) == ([], ["waiter"])
 
 
-async def test_ages_start_again_when_a_snapshot_is_restored() -> None:
+async def test_ages_start_again_when_a_snapshot_is_restored(autojump_clock) -> None:
     lock = Lock()
     OneLog(lock)
     calls_of(lock).clock = trio.current_time
@@ -208,7 +213,7 @@ async def test_ages_start_again_when_a_snapshot_is_restored() -> None:
     assert (await lock._trioraft_turn("", 2, False))["overdue"] == [(0, 1)]
 
 
-async def test_a_timeout_limits_the_wait_but_not_the_block() -> None:
+async def test_a_timeout_limits_the_wait_but_not_the_block(autojump_clock) -> None:
     async with locks() as (cluster, lock), cluster.object(2).hold(timeout=0.5):
         assert not await is_free(lock)  # opens the session
         for timeout in (0, 0.5, 3):
@@ -227,13 +232,13 @@ async def test_a_timeout_limits_the_wait_but_not_the_block() -> None:
 
 
 @pytest.mark.parametrize("timeout", [-1, float("nan"), "1", True])
-async def test_a_bad_timeout_is_rejected(timeout: Any) -> None:
+async def test_a_bad_timeout_is_rejected(autojump_clock, timeout: Any) -> None:
     with pytest.raises(ConfigError, match="timeout must be a number of seconds"):
         async with Election().lead(timeout=timeout):
             pass
 
 
-async def test_reentry_is_an_error_only_where_it_would_hang() -> None:
+async def test_reentry_is_an_error_only_where_it_would_hang(autojump_clock) -> None:
     async with locks(partial(Semaphore, 2)) as (cluster, member), connect(cluster) as client:
         for semaphore in (member, client.open(1, Semaphore)):
             async with trio.open_nursery() as nursery, semaphore.hold(), semaphore.hold():
@@ -248,6 +253,7 @@ async def test_reentry_is_an_error_only_where_it_would_hang() -> None:
 
 
 async def test_callers_beyond_the_limit_of_tickets_still_get_the_lock(
+    autojump_clock,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(_lines, "TICKETS_MAX", 2)
@@ -261,13 +267,13 @@ async def test_callers_beyond_the_limit_of_tickets_still_get_the_lock(
         assert len(order) == 6
 
 
-async def test_an_eviction_passes_the_checks_of_the_test_cluster() -> None:
+async def test_an_eviction_passes_the_checks_of_the_test_cluster(autojump_clock) -> None:
     async with raft_cluster(Lock) as cluster:
         assert await cluster.object._take("", "dead", 1, 1.0, [])
         assert await is_free(cluster.object, timeout=2)
 
 
-async def test_a_subclass_keeps_its_own_name_waiters() -> None:
+async def test_a_subclass_keeps_its_own_name_waiters(autojump_clock) -> None:
     class Mixin(Replicated):
         def waiters(self) -> str:
             return "mine"
@@ -291,7 +297,9 @@ async def use_without_ticket(lock: Any, owner: str, order: list[str], seconds: f
 
 
 @pytest.mark.parametrize("busy, other", [(use, use_without_ticket), (use_without_ticket, use)])
-async def test_callers_with_and_without_tickets_take_turns(busy: Any, other: Any) -> None:
+async def test_callers_with_and_without_tickets_take_turns(
+    autojump_clock, busy: Any, other: Any
+) -> None:
     order: list[str] = []
 
     async def loop(lock: Lock) -> None:
@@ -311,7 +319,9 @@ async def test_callers_with_and_without_tickets_take_turns(busy: Any, other: Any
         nursery.cancel_scope.cancel()
 
 
-async def test_a_caller_without_a_ticket_gets_past_a_dead_line_without_polling() -> None:
+async def test_a_caller_without_a_ticket_gets_past_a_dead_line_without_polling(
+    autojump_clock,
+) -> None:
     async with locks() as (cluster, _):
         async with dying(cluster, 5):
             pass
@@ -321,14 +331,14 @@ async def test_a_caller_without_a_ticket_gets_past_a_dead_line_without_polling()
         assert await entries(cluster) - before <= 6
 
 
-async def test_a_shared_ticket_that_was_abandoned_is_skipped() -> None:
+async def test_a_shared_ticket_that_was_abandoned_is_skipped(autojump_clock) -> None:
     async with locks() as (_, lock):
         async with lock.hold():
             assert await lock._take("", "gone", 1, TTL, []) is None
         assert await is_free(lock, timeout=_lines.SHARED_SECONDS + 0.1)
 
 
-async def test_waiters_get_in_line_when_the_feature_level_rises() -> None:
+async def test_waiters_get_in_line_when_the_feature_level_rises(autojump_clock) -> None:
     order: list[str] = []
     async with nodes(new=[1, 2], old=[3], machine=Lock) as cluster:
         one, two = (cluster.nodes[node_id].group().machine for node_id in (1, 2))

@@ -216,11 +216,11 @@ def test_mixed_record_forms_are_rejected() -> None:
         Store().restore(iter([["replicated object", 1, 1], ["rows", 0, [5]], ["rows", 1, [1]]]))
 
 
-@pytest.mark.parametrize("head", [["replicated object", 4, 1], ["replicated object", 1, 2]])
+@pytest.mark.parametrize("head", [["replicated object", 5, 1], ["replicated object", 1, 2]])
 def test_a_snapshot_of_newer_code_names_both_versions(head: list[Any]) -> None:
     with pytest.raises(
         VersionError,
-        match=r"version \d of Store \(format \d\), and the code of this node is at 1 \(format 3\)",
+        match=r"version \d of Store \(format \d\), and the code of this node is at 1 \(format 4\)",
     ):
         Store().restore(iter([head]))
 

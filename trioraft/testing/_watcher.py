@@ -55,6 +55,8 @@ class CallWatcher:
                 conversion, such as commands and migrations.
         """
         self._bodies = bodies
+        self._root: FrameType | None = None
+        """Frames from here outward, such as those of a test runner, are not to blame."""
         self._seeded: list[random.Random] = []
         """The generators that were given a seed in the block, and so are deterministic."""
         self.seen: dict[str, None] = {}
@@ -65,11 +67,13 @@ class CallWatcher:
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Record the calls in the block."""
+        self._root = sys._getframe(2)  # that of the `with` statement
         sys.setprofile(self)
         try:
             yield
         finally:
             sys.setprofile(None)
+            self._root = None
 
     def __call__(self, frame: FrameType, event: str, function: Any) -> None:
         if event == "c_call":
@@ -96,7 +100,7 @@ class CallWatcher:
         whether it ran as a part of validation or conversion.
         """
         caller, is_validator, is_factory = "", False, False
-        while frame is not None:
+        while frame is not None and frame is not self._root:
             code = frame.f_code
             package = str(frame.f_globals.get("__name__", "")).partition(".")[0]
             if package in _INCIDENTAL:

@@ -64,7 +64,11 @@ def shared(key: GroupKey = KEY, **parts: Any) -> Shared:
 
 LEADING = cast(
     Driver,
-    SimpleNamespace(stopped_error=lambda: GroupStoppedError(7), can_be_asked=lambda leader: True),
+    SimpleNamespace(
+        stopped_error=lambda: GroupStoppedError(7),
+        can_be_asked=lambda leader: True,
+        applier=SimpleNamespace(parking=None),
+    ),
 )
 """A fake driver for `Leadership`, for which every leader is reachable."""
 
