@@ -124,20 +124,20 @@ class _Request:
         self._joins = True
         self._has_response = False
 
-    async def acquire(self, timeout: float | None) -> tuple[float, Grant]:
-        """Acquire a slot. Return when its lease began, and the grant."""
-        if timeout is None:
+    async def acquire(self, seconds: float | None) -> tuple[float, Grant]:
+        """Acquire a slot within `seconds`. Return when its lease began, and the grant."""
+        if seconds is None:
             taken = await self._acquire()
         else:
-            self._deadline, self._joins, taken = trio.current_time() + timeout, timeout > 0, None
-            with trio.move_on_after(max(timeout, _ATTEMPT_SECONDS)):
+            self._deadline, self._joins, taken = trio.current_time() + seconds, seconds > 0, None
+            with trio.move_on_after(max(seconds, _ATTEMPT_SECONDS)):
                 taken = await self._acquire()
         if taken is not None:
             return taken
         reason = "others hold it or are ahead in line"
         if not self._has_response:
             reason = "the group did not respond, so check that it has a leader"
-        raise AcquireTimeoutError(f"{self.what} was not acquired within {timeout:g} s: {reason}")
+        raise AcquireTimeoutError(f"{self.what} was not acquired within {seconds:g} s: {reason}")
 
     async def _acquire(self) -> tuple[float, Grant] | None:
         """Return None at the deadline."""
