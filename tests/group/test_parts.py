@@ -157,7 +157,9 @@ class TestEngine:
             assert end > time.perf_counter()
         assert engine.end < time.perf_counter()
 
-    async def test_accumulated_wakeups_are_left_to_the_scheduler_task(self) -> None:
+    async def test_accumulated_wakeups_are_left_to_the_scheduler_task(self, monkeypatch) -> None:
+        # The frames must count as a burst even if the process is descheduled between them.
+        monkeypatch.setattr("trioraft.group._scheduler.BURST_SECONDS", 60)
         rounds, turned = MessageBatcher(), list[int]()
         engine = GroupScheduler(lambda: 7, Hearing())
         async with running(engine, rounds):

@@ -36,8 +36,10 @@ _OFTEN_HARMLESS: Final = frozenset({"builtins.id", "time.gmtime"})
 _READ_ENVIRONMENT: Final = type(os.environ).__getitem__.__code__
 _SEED: Final = random.Random.seed.__code__
 
-_INCIDENTAL: Final = frozenset({"importlib", "logging", "warnings", "zoneinfo"})
-"""Packages that read files or the clock without affecting their caller's result."""
+_INCIDENTAL: Final = frozenset({"hypothesis", "importlib", "logging", "warnings", "zoneinfo"})
+"""Packages that read files or the clock without affecting their caller's result. Hypothesis does
+so in a callback of the garbage collector.
+"""
 
 _LIBRARIES: Final = sys.stdlib_module_names | {
     *("trioraft", "__main__", "attr", "attrs", "msgspec", "cbor2"),
