@@ -134,7 +134,7 @@ async def test_a_command_wakes_only_the_queries_of_its_topic(autojump_clock, kin
 
 async def test_a_database_query_waits(tmp_path):
     class Names(ReplicatedDatabase):
-        schema = {1: "CREATE TABLE names (name TEXT)"}  # noqa: RUF012
+        schema = {1: "CREATE TABLE names (name TEXT)"}  # noqa: RUF012  # as users write it
 
         @command
         def add(self, name: str) -> None:

@@ -229,7 +229,7 @@ async def test_a_message_that_makes_replicas_diverge_is_found() -> None:
     "program, options, text",
     [
         ({}, {}, "at least one group"),
-        ({"a": lambda: Stock()}, {}, "needs a Replicated class"),  # noqa: PLW0108
+        ({"a": lambda: Stock()}, {}, "needs a Replicated class"),  # noqa: PLW0108  # not a class
         ({1: Stock()}, {}, "needs a class or a factory"),
         ({-1: Stock}, {}, "by its name, or by an id"),
         (BANK, {"groups": 2}, "add the other groups to the dict"),

@@ -36,7 +36,7 @@ def test_the_command_prints_totals(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 class PollingLock(Lock):
-    """Whoever asks first after a release gets the lock."""
+    """The first request after a release gets the lock, regardless of the line."""
 
     @asynccontextmanager
     async def hold(self, *, timeout: float | None, **options: Any) -> AsyncIterator[int]:
