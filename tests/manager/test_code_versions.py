@@ -165,8 +165,11 @@ async def test_a_new_group_starts_at_the_version_that_all_hosts_of_its_class_hav
         directory = cluster.nodes[1].group(DIRECTORY).machine
         await eventually(lambda: len(directory.nodes) == 4)
         created = await client.create_group("acme", shop(3))
-        await created.order()
-        assert created.version_in_use == expected
+        # The client may have asked a follower, which applies the upgrade a moment later.
+        [row] = await client.list_groups()
+        assert (await cluster.leader(row.id)).group(row.id).machine.version_in_use == expected
+        while created.version_in_use != expected:
+            await created.order()
 
 
 async def test_a_node_with_older_code_cannot_join_an_upgraded_group(thread_clock):
