@@ -68,7 +68,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--sample",
         type=int,
         metavar="N",
-        help="run a fixed sample of N of the selected tests, each from a different file",
+        help="of the slow tests, run only a fixed sample of N, each from a different file",
     )
 
 
@@ -89,12 +89,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if count is None:
         return
     by_file: dict[Path, pytest.Item] = {}
-    for item in sorted(items, key=lambda item: (zlib.crc32(item.nodeid.encode()), item.nodeid)):
+    slow = {item for item in items if item.get_closest_marker("slow")}
+    for item in sorted(slow, key=lambda item: (zlib.crc32(item.nodeid.encode()), item.nodeid)):
         if time_limit(item) <= TIME_LIMIT:
             by_file.setdefault(item.path, item)
-    chosen = {*[*by_file.values()][:count]}
-    config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
-    items[:] = [item for item in items if item in chosen]
+    omitted = slow - {*[*by_file.values()][:count]}
+    config.hook.pytest_deselected(items=[item for item in items if item in omitted])
+    items[:] = [item for item in items if item not in omitted]
 
 
 def time_limit(item: pytest.Item) -> float:

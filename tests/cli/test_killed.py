@@ -91,6 +91,7 @@ def steps_of(*arguments: str | Path, program: str = PROGRAM) -> int:
     return int(done.stderr.rpartition("steps ")[2])
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_killed_recovery_resumes(tmp_path: Path) -> None:
     def home(name: str) -> Path:

@@ -49,6 +49,7 @@ def three_ports() -> int:
             return first
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_drill_runs_as_printed(tmp_path: Path) -> None:
     port = three_ports()

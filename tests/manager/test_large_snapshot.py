@@ -14,6 +14,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
+import pytest
 import trio
 
 import trioraft
@@ -66,6 +67,7 @@ class Liveness(trioraft.Instrument):
             self.lost += 1
 
 
+@pytest.mark.slow
 async def test_SN_13_a_large_snapshot_streams_in_bounded_memory_without_late_heartbeats(
     tmp_path: Path, seed: int
 ) -> None:

@@ -10,6 +10,7 @@ import sys
 from collections import Counter, deque
 from pathlib import Path
 
+import pytest
 import trio
 
 import trioraft
@@ -93,6 +94,7 @@ def flood(address: Address, count: int) -> None:
         each.close()
 
 
+@pytest.mark.slow
 async def test_a_node_with_256_descriptors_outlives_3000_silent_strangers_and_a_wiped_peer(
     tmp_path: Path,
 ) -> None:

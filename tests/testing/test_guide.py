@@ -15,6 +15,7 @@ ROOT = Path(trioraft.__file__).parents[1]
 PAGE = Path(__file__).parents[2] / "docs" / "testing.md"
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_tests_of_the_guide_pass(tmp_path: Path) -> None:
     blocks = re.findall(r"```python\n# (\w+\.py)\n(.*?)```", PAGE.read_text(), re.DOTALL)

@@ -125,6 +125,7 @@ print([(str(one), one.answer) for one in runs.cluster.history.asked], runs.clust
 """
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_seed_gives_the_same_run_with_another_hash_seed() -> None:
     processes = [

@@ -12,6 +12,7 @@ from . import processes, virtual
 from .ledger import Account, ScenarioError, Write
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.time_limit(600)
 async def test_the_life_of_a_cluster_on_real_processes(tmp_path):
@@ -20,6 +21,7 @@ async def test_the_life_of_a_cluster_on_real_processes(tmp_path):
     assert sum(figures.writes.values()) == len(figures.write_seconds)
 
 
+@pytest.mark.slow
 @pytest.mark.time_limit(300)
 def test_the_life_of_a_cluster_in_virtual_time(tmp_path):
     figures = virtual.run(tmp_path, seed=0)
