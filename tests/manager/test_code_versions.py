@@ -21,7 +21,7 @@ from trioraft.manager.admin._report import group_report
 from trioraft.objects import Call, calls_of
 from trioraft.replicated._methods import UPGRADE
 
-from ..client.kit import connect
+from ..client.kit import Balancer, connect
 from .cluster import eventually, running_cluster, slow
 
 
@@ -170,6 +170,24 @@ async def test_a_new_group_starts_at_the_version_that_all_hosts_of_its_class_hav
         assert (await cluster.leader(row.id)).group(row.id).machine.version_in_use == expected
         while created.version_in_use != expected:
             await created.order()
+
+
+async def test_a_lagging_follower_causes_no_false_version_error(thread_clock):
+    with trio.fail_after(60):
+        async with releases(dict.fromkeys((1, 2, 3), shop(2))) as cluster:
+            leader = await cluster.leader()
+            lagging = leader.node_id % 3 + 1
+            async with Balancer(cluster, lagging).connect() as client:
+                proxy = client.open(1, shop(2))
+                await proxy.order()
+                for node_id in {1, 2, 3} - {lagging}:
+                    cluster.network.cut(node_id, lagging)
+                await leader.group().machine.upgrade(force=True)
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(proxy.reset)
+                    await trio.sleep(3)
+                    cluster.network.heal_all()
+            assert leader.group().machine.orders == 0
 
 
 async def test_a_node_with_older_code_cannot_join_an_upgraded_group(thread_clock):

@@ -108,6 +108,7 @@ async def check_total(cluster: RaftCluster[Account]) -> None:
     assert sum([await each.get() for each in cluster.objects]) == 200
 
 
+@pytest.mark.time_limit(600)
 @pytest.mark.parametrize("seeds", [1, pytest.param(50, marks=pytest.mark.slow)])
 def test_a_bank_passes_under_faults(seeds: int) -> None:
     report = simulate(

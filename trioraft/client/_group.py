@@ -102,6 +102,8 @@ class Route:
     """Whether the node supports the ``code-versions`` method."""
     is_local: bool = False
     """Whether it leads to a working replica in this process."""
+    has_barrier: bool = False
+    """Whether the node supports the ``current-object`` method."""
 
 
 class RemoteGroup:
@@ -168,10 +170,7 @@ class RemoteGroup:
             known = self._route
             route = await self.find()
             if is_fresh and route is known:
-                info = await route.connection.call("object", self.id)
-                if info["incarnation"] != route.key.incarnation:
-                    raise GroupNotFoundError(f"group {self._label} was re-created")
-                self._check(info)
+                self._check_known(route, await route.connection.call("object", self.id))
 
         if is_fresh or self._route is None:
             await self.insist(attempt)
@@ -252,12 +251,12 @@ class RemoteGroup:
         return value, index
 
     async def read_barrier(self) -> Index:
-        """Refresh the version in use, and return the highest index observed."""
-        is_new = self._route is None
-        if is_new:
-            await self.find()
-        # Unlike the leader, a local replica may lag behind an upgrade.
-        if await self._pool.catch_up(self.id) or not is_new:
+        """Learn the current version and feature level, and return the highest index observed."""
+        known = self._route
+        route = await self.find()
+        if route.has_barrier:  # the route may lead to a replica that lags
+            self._check_known(route, await route.connection.call("current-object", self.id))
+        elif route is known:
             await self._refresh()
         return self._seen
 
@@ -540,10 +539,21 @@ class RemoteGroup:
         self._check(info)
         self._is_bound = True
         self._members = info["members"]
-        knows_versions = "feature_level" in info
         return Route(
-            connection, key, info["members"], info["entry_bytes_max"], knows_versions, is_local
+            connection,
+            key,
+            info["members"],
+            info["entry_bytes_max"],
+            knows_versions="feature_level" in info,
+            is_local=is_local,
+            has_barrier=info.get("has_barrier", False),
         )
+
+    def _check_known(self, route: Route, info: dict[str, Any]) -> None:
+        """Like `_check`, for a description that was requested through an existing route."""
+        if info["incarnation"] != route.key.incarnation:
+            raise GroupNotFoundError(f"group {self._label} was re-created")
+        self._check(info)
 
     def _check(self, info: dict[str, Any]) -> None:
         """Check a node's description of the object, and record its version and feature level.

@@ -71,10 +71,6 @@ class ConnectionPool(abc.ABC):
         """Return the link to a working replica of the group in this process, if there is one."""
         return None
 
-    async def catch_up(self, group_id: GroupId) -> bool:
-        """Pass a read barrier on the replica that `local` offers. Return whether there is one."""
-        return False
-
     @abc.abstractmethod
     async def addresses_of(self, node_ids: Collection[NodeId]) -> dict[NodeId, str]:
         """Return the addresses of nodes, with an empty string for each one that is unknown."""

@@ -199,12 +199,6 @@ class _NodePool(ConnectionPool):
             return None
         return self._own if self._own.node_id in group.members() else None
 
-    async def catch_up(self, group_id: GroupId) -> bool:
-        if self.local(group_id) is None:
-            return False
-        await self._parts.hosting.handles[group_id].read_barrier()
-        return True
-
     async def addresses_of(self, node_ids: Collection[NodeId]) -> dict[NodeId, str]:
         addresses = self._parts.book.addresses()
         return {node_id: addresses.get(node_id, "") for node_id in node_ids}

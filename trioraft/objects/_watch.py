@@ -138,6 +138,7 @@ class Watch(Generic[V]):
         # NB: an exception in a system task would end the program.
         with trio.move_on_after(timeout), suppress(Exception):
             group = calls.check("watch")
+            await group.locate(is_fresh=False)
             if not calls.level:
                 await group.insist(group.read_barrier)
             # A stale read needs no quorum, so the writes of others rarely overtake it.

@@ -130,7 +130,14 @@ async def test_a_forbidden_group_looks_like_one_that_does_not_exist(
 
         for client in "by-name", "by-id":
             assert str(MINE) in await response(client, "locate-group", "mine")
-            for method in "locate-group", "find-group", "object", "code-versions", "create-group":
+            for method in (
+                "locate-group",
+                "find-group",
+                "object",
+                "current-object",
+                "code-versions",
+                "create-group",
+            ):
                 for existing, missing in ("secret", "unknown"), (SECRET, UNUSED):
                     one = await response(client, method, existing)
                     assert one == await response(client, method, missing)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
@@ -16,7 +18,7 @@ from trioraft.objects import AcquireTimeoutError, Lock, Map, Queue
 from trioraft.testing import PropertyViolation
 
 from . import queues
-from .run import main, run_seed
+from .run import run_seed
 
 
 @pytest.mark.parametrize(
@@ -30,9 +32,13 @@ def test_a_history_fits_the_model(model: str, event: str) -> None:
 
 
 @pytest.mark.slow
-def test_the_command_prints_totals(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--model", "lock", "--first", "2", "--seeds", "2", "--jobs", "2"]) == 0
-    assert "lock: 2 of 2 seeds passed" in capsys.readouterr().out
+@pytest.mark.processes
+def test_the_command_prints_totals(pytestconfig: pytest.Config) -> None:
+    # In a process of its own, because the pool's resource tracker lives as long as its parent.
+    options = "--model=lock", "--first=2", "--seeds=2", "--jobs=2"
+    command = [sys.executable, "-m", "tests.tools.models", *options]
+    printed = subprocess.check_output(command, cwd=pytestconfig.rootpath, text=True, timeout=100)
+    assert "lock: 2 of 2 seeds passed" in printed
 
 
 class PollingLock(Lock):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from typing import Any
 
 import pytest
@@ -13,7 +15,6 @@ from trioraft.replicated.exchange._transactions import Transactions
 from trioraft.testing import PropertyViolation
 
 from .account import Account
-from .run import main
 from .scenario import run_seed
 
 
@@ -29,9 +30,12 @@ def test_a_seed_replays_exactly() -> None:
 
 
 @pytest.mark.slow
-def test_the_command_prints_totals(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--seeds", "2", "--jobs", "2"]) == 0
-    assert "2 of 2 seeds passed" in capsys.readouterr().out
+@pytest.mark.processes
+def test_the_command_prints_totals(pytestconfig: pytest.Config) -> None:
+    # In a process of its own, because the pool's resource tracker lives as long as its parent.
+    command = [sys.executable, "-m", "tests.tools.transactions", "--seeds=2", "--jobs=2"]
+    printed = subprocess.check_output(command, cwd=pytestconfig.rootpath, text=True, timeout=100)
+    assert "2 of 2 seeds passed" in printed
 
 
 def query_passes_the_lock(patch: pytest.MonkeyPatch) -> None:

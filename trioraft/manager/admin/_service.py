@@ -262,7 +262,14 @@ def _object(manager: MultiRaftManager, group_id: GroupId) -> dict[str, Any]:
         "trouble": None if group.leader is not None else group.explain(),
         "members": {node_id: addresses.get(node_id, "") for node_id in driver_of(group).members()},
         "entry_bytes_max": group.config.entry_bytes_max,
+        "has_barrier": True,
     }
+
+
+async def _current_object(manager: MultiRaftManager, group_id: GroupId) -> dict[str, Any]:
+    """Like `_object`, after a read barrier."""
+    await manager.get_group(group_id).read_barrier()
+    return _object(manager, group_id)
 
 
 def _replicated(group: RaftGroup) -> Replicated:
@@ -494,6 +501,7 @@ METHODS: Final[dict[str, Method]] = {
     "nodes": Method(lambda manager: dict(manager.addresses), None),
     "topology": Method(_topology, None),
     "object": Method(_object, None, of_group=True),
+    "current-object": Method(_current_object, None, of_group=True),
     "code-versions": Method(_code_versions, None, of_group=True),
     "upgrade": Method(_upgrade, "operate", of_group=True),
     "quota": Method(_quota, "read", of_group=True),
