@@ -82,6 +82,7 @@ DEPENDENCY_TESTS = (
     "tests/manager/test_cluster.py",
     "tests/manager/test_tracing.py",
     "tests/storage/test_ring.py",
+    "tests/transport/test_quic.py",
     "tests/transport/test_tcp.py",
     "tests/transport/test_tls.py",
     "tests/web/test_server.py",
@@ -223,10 +224,10 @@ def docs(session: nox.Session) -> None:
 @nox.session
 def bench(session: nox.Session) -> None:
     """Measure real processes: ``nox -s bench``, or ``-- --scenario years``,
-    ``groups``, ``snapshot``, ``clients``, ``objects`` or ``transactions``; with ``-- --peers``
-    other systems beside this library.
+    ``groups``, ``snapshot``, ``quic``, ``clients``, ``objects`` or ``transactions``; with
+    ``-- --peers`` other systems beside this library.
     """
-    session.install("-c", CONSTRAINTS, "-e", ".[examples]")
+    session.install("-c", CONSTRAINTS, "-e", ".[examples,quic]")
     if any("peers" in word or "clients" in word for word in session.posargs):
         install(session, "peers", "peer-clients", project=False)
     session.run("python", "examples/bench.py", *session.posargs, **GRACEFUL_STOP)
@@ -237,7 +238,7 @@ def cluster(session: nox.Session) -> None:
     """Run three real nodes with many groups under load: ``nox -s cluster -- --seconds 60
     --kill-every 8``; ``--help`` lists the rest.
     """
-    session.install("-c", CONSTRAINTS, "-e", ".[examples]")
+    session.install("-c", CONSTRAINTS, "-e", ".[examples,quic]")
     session.run("python", "examples/cluster.py", *session.posargs, **GRACEFUL_STOP)
 
 

@@ -11,6 +11,7 @@ Each scenario is a module in ``benchmarks/``:
 - ``scale``: elections, idle cost and fairness with thousands of groups on three nodes;
 - ``snapshot``: speed, memory and event loop lag while a large snapshot is transferred;
 - ``tls``: throughput with and without TLS;
+- ``quic``: throughput, latency and a snapshot transfer over QUIC and over TCP;
 - ``clients``: writes from client processes, compared with the leader's process and with etcd;
 - ``objects``: calls of maps, locks and queues, and the cost of waiters, as a Markdown table;
 - ``transactions``: rate and latency of transactions, on disjoint and on contended groups.

@@ -44,10 +44,12 @@ from trioraft import (
     GroupExistsError,
     MultiRaftConfig,
     MultiRaftManager,
+    QuicTransport,
     RaftError,
     RpcServerConfig,
     TcpTransport,
     TcpTransportConfig,
+    TlsConfig,
     TransportError,
     WalStorage,
     open_manager,
@@ -93,11 +95,16 @@ async def run(options: NodeOptions) -> None:
 
 async def run_node(options: NodeOptions, stop: Stop) -> None:
     """Open the node and its groups, and serve until shutdown is requested."""
+    transport, tls = TcpTransport(TcpTransportConfig(insecure=options.insecure)), None
+    if options.quic is not None:
+        files = "certificate.pem", "key.pem", "authorities.pem"
+        transport, tls = QuicTransport(), TlsConfig(*(options.quic / name for name in files))
     async with open_manager(
         node_id=options.node_id,
         cluster_id=options.cluster_id,
         storage=WalStorage(options.limits.storage_config(options.data_dir)),
-        transport=TcpTransport(TcpTransportConfig(insecure=options.insecure)),
+        transport=transport,
+        tls=tls,
         server=RpcServerConfig(bind_addr=str(options.own), insecure=options.insecure),
         addresses={node_id: str(address) for node_id, address in options.nodes.items()},
         config=MultiRaftConfig(),

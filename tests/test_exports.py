@@ -89,6 +89,7 @@ PUBLIC = {
     "Rights",
     "Role",
     "RoleChanged",
+    "QuicTransport",
     "RpcServer",
     "RpcServerConfig",
     "SentMessage",

@@ -120,6 +120,7 @@ from .transport import (
     MemoryNetwork as MemoryNetwork,
     MemoryTransport as MemoryTransport,
     MultiplexedTransport as MultiplexedTransport,
+    QuicTransport as QuicTransport,
     RpcServer as RpcServer,
     RpcServerConfig as RpcServerConfig,
     TcpTransport as TcpTransport,

@@ -1,6 +1,7 @@
 """The benchmarks behind ``bench.py``.
 
 - Scenarios: ``throughput`` with ``reads``, ``years``, ``groups``, ``scale``, ``snapshot``, ``tls``,
+  ``quic``,
   ``clients``, ``objects`` and ``transactions``. ``peers`` compares other systems, and ``page``
   updates docs/performance.md.
 - Measured processes, which ``child`` and ``nodes`` start: ``node`` (with ``load``, ``probe`` and

@@ -118,6 +118,8 @@ class NodeDirectory:
     """The output directory of `trioraft certificates`, or None for plaintext."""
     library: Path | None = None
     """See `Child`."""
+    quic: bool = False
+    """Whether to use QUIC, which needs `certificates`."""
 
     @property
     def path(self) -> Path:
@@ -136,7 +138,8 @@ class NodeDirectory:
         ]
         machine = ["--machine", self.machine, "--machine-size", str(self.machine_size)]
         tls = [] if self.certificates is None else ["--certificates", str(self.certificates)]
-        arguments = [*where, *node, *machine, *tls, *self.limits.arguments()]
+        quic = ["--quic"] if self.quic else []
+        arguments = [*where, *node, *machine, *tls, *quic, *self.limits.arguments()]
         return Child("benchmarks.node", *arguments, library=self.library)
 
     def measure(self) -> DirectoryUse:

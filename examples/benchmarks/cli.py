@@ -19,6 +19,7 @@ from benchmarks.groups import run_groups
 from benchmarks.objects import scenario as objects
 from benchmarks.objects.rows import sections
 from benchmarks.page import PARTS, Page
+from benchmarks.quic import run_quic
 from benchmarks.snapshot import run_snapshot
 from benchmarks.tls import run_tls
 from benchmarks.transactions import run_transactions
@@ -31,6 +32,7 @@ SCENARIOS = (
     "scale",
     "snapshot",
     "tls",
+    "quic",
     "clients",
     "objects",
     "transactions",
@@ -136,6 +138,8 @@ def run(given: argparse.Namespace, data_dir: Path) -> dict[str, Any]:
             return run_snapshot(given.bytes, data_dir)
         case "tls":
             return run_tls(given.seconds, data_dir)
+        case "quic":
+            return run_quic(given.seconds, data_dir)
         case "clients":
             return run_clients(given.seconds, data_dir)
         case "transactions":

@@ -192,7 +192,8 @@ class BenchNode:
 
 async def run(given: argparse.Namespace, limits: LogLimits) -> None:
     """Open the node and handle requests until stdin is closed."""
-    addresses = {number: f"127.0.0.1:{port}" for number, port in enumerate(given.port, start=1)}
+    host = "quic://127.0.0.1" if given.quic else "127.0.0.1"
+    addresses = {number: f"{host}:{port}" for number, port in enumerate(given.port, start=1)}
     make_machine = partial(MACHINES[given.machine], given.machine_size)
     events = Events()
     async with open_manager(
@@ -267,6 +268,7 @@ def main() -> None:
     parser.add_argument("--machine", choices=sorted(MACHINES), default="counting")
     parser.add_argument("--machine-size", type=int, default=1, help="slots or records")
     parser.add_argument("--certificates", type=typed_path, help="the certificate directory")
+    parser.add_argument("--quic", action="store_true", help="use QUIC; needs --certificates")
     add_limits(parser)
     given = parser.parse_args()
     die_with_parent()

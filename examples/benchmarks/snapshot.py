@@ -40,7 +40,11 @@ _SLOWEST_PER_SECOND = 2e6
 class SnapshotRun:
     """One run."""
 
-    def __init__(self, size: int, data_dir: Path, reporter: PlainReporter) -> None:
+    def __init__(self, size: int, data_dir: Path, reporter: PlainReporter, **options: Any) -> None:
+        """
+        Args:
+            options: further arguments of `NodeDirectory`.
+        """
         self._log = reporter.event
         self._records = max(1, size // RECORD_BYTES)
         node = NodeDirectory(
@@ -50,6 +54,7 @@ class SnapshotRun:
             machine="generated",
             machine_size=self._records,
             limits=LIMITS,
+            **options,
         )
         empty = attrs.evolve(node, number=3, machine_size=0)
         self._nodes = BenchNodes([node, attrs.evolve(node, number=2), empty])

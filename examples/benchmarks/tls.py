@@ -6,17 +6,17 @@ in reverse order every other round. ``ratio`` is the median of the per-round rat
 
 from __future__ import annotations
 
-import io
 import statistics
-from contextlib import ExitStack, redirect_stdout
+from collections.abc import Mapping
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+from launcher.certificates import make_certificates
 from launcher.ports import free_ports
 
 from benchmarks.child import NodeDirectory, killed_after
-from benchmarks.throughput import Clients, Throughput
-from trioraft.cli import main as trioraft
+from benchmarks.throughput import Clients, Round, Throughput
 
 ROUNDS = 7
 CLIENTS = 500
@@ -24,33 +24,22 @@ RATIO_MIN = 0.85
 _SLACK_SECONDS = 120.0
 
 
-def make_certificates(directory: Path) -> Path:
-    """Create a certificate authority, and certificates for three nodes."""
-    commands = [
-        ["init", "--cluster", "bench"],
-        *(["add-node", "--node", str(n)] for n in (1, 2, 3)),
-    ]
-    with redirect_stdout(io.StringIO()):
-        for name, *options in commands:
-            if trioraft(["certificates", name, str(directory), *options]):
-                raise SystemExit("error: could not create certificates")
-    return directory
+def alternate(
+    options: Mapping[str, Mapping[str, Any]], load: Clients, seconds: float, data_dir: Path
+) -> tuple[dict[str, list[Round]], int]:
+    """Measure several clusters in turn. Return the rounds of each, and the number of errors.
 
-
-def run_tls(seconds: float, data_dir: Path) -> dict[str, Any]:
-    """Run the scenario; return the figures and the targets."""
-    load = Clients(f"{CLIENTS} in flight", CLIENTS, (1,))
-    places = {"plain": None, "tls": make_certificates(data_dir / "certificates")}
-    rates: dict[str, list[float]] = {name: [] for name in places}
+    Args:
+        options: for each cluster's name, the arguments of its `NodeDirectory`.
+    """
+    rounds: dict[str, list[Round]] = {name: [] for name in options}
     errors = 0
     with ExitStack() as children:
         clusters, nodes = {}, []
-        for name, certificates in places.items():
+        for name, given in options.items():
             ports = free_ports(3)
             started = [
-                children.enter_context(
-                    NodeDirectory(n, ports, data_dir / name, certificates=certificates).start()
-                )
+                children.enter_context(NodeDirectory(n, ports, data_dir / name, **given).start())
                 for n in (1, 2, 3)
             ]
             nodes += started
@@ -61,9 +50,19 @@ def run_tls(seconds: float, data_dir: Path) -> dict[str, Any]:
         for _ in range(ROUNDS):
             for name in order:
                 measured, failed = clusters[name].measure_nodes(load)
-                rates[name].append(measured.per_second)
+                rounds[name].append(measured)
                 errors += failed
             order.reverse()
+    return rounds, errors
+
+
+def run_tls(seconds: float, data_dir: Path) -> dict[str, Any]:
+    """Run the scenario; return the figures and the targets."""
+    load = Clients(f"{CLIENTS} in flight", CLIENTS, (1,))
+    certificates = make_certificates(data_dir / "certificates", "bench", 3)
+    options = {"plain": {}, "tls": {"certificates": certificates}}
+    rounds, errors = alternate(options, load, seconds, data_dir)
+    rates = {name: [each.per_second for each in rounds[name]] for name in rounds}
     ratios = [tls / plain for tls, plain in zip(rates["tls"], rates["plain"], strict=True)]
     ratio = statistics.median(ratios)
     return {

@@ -32,6 +32,8 @@ class NodeOptions:
     http: Address | None = None
     insecure: bool = False
     """Whether to allow plaintext TCP on addresses other than loopback."""
+    quic: Path | None = None
+    """The directory with this node's certificate files, if it uses QUIC."""
     watch_stdin: bool = False
     """Whether to exit when stdin is closed, which means that the parent process is gone."""
 
@@ -99,6 +101,12 @@ def parse_options(arguments: Sequence[str] | None = None) -> NodeOptions:
         help="allow a --host other than loopback, without encryption or authentication",
     )
     parser.add_argument(
+        "--quic",
+        type=typed_path,
+        metavar="DIR",
+        help="use QUIC, with this node's directory from `trioraft certificates add-node`",
+    )
+    parser.add_argument(
         "--watch-stdin", action="store_true", help="exit when stdin is closed (for launchers)"
     )
     given = parser.parse_args(arguments)
@@ -129,5 +137,6 @@ def parse_options(arguments: Sequence[str] | None = None) -> NodeOptions:
         limits=read_limits(parser, given),
         http=None if given.http is None else Address(given.http_host, given.http),
         insecure=given.insecure,
+        quic=given.quic,
         watch_stdin=given.watch_stdin,
     )

@@ -1,7 +1,7 @@
 """The launcher behind ``cluster.py``: runs a cluster under load, injects faults and audits it.
 
 - ``cli`` parses the command line, and ``run`` coordinates one run.
-- ``nodes``, ``node_process`` and ``ports`` manage the node processes.
+- ``nodes``, ``node_process``, ``ports`` and ``certificates`` manage the node processes.
 - ``load``, ``routes`` and ``http_client`` generate writes; ``ledger`` and ``latency`` record them.
 - ``faults`` kills and pauses nodes. ``churn``, ``churn_actions``, ``operator_client`` and
   ``scratch_groups`` change members, leaders and groups.

@@ -105,6 +105,9 @@ def parse_arguments(
             " the current one under load"
         ),
     )
+    parser.add_argument(
+        "--quic", action="store_true", help="connect the nodes over QUIC, with new certificates"
+    )
     add_limits(parser)
     parser.add_argument(
         "--seed",
@@ -169,6 +172,7 @@ def parse_arguments(
         lag=given.lag,
         churn=given.churn,
         upgrade_from=None if given.upgrade_from is None else given.upgrade_from.resolve(),
+        quic=given.quic,
         limits=limits,
         seed=secrets.randbelow(1 << 31) if given.seed is None else given.seed,
     )
@@ -221,6 +225,7 @@ async def run(options: ClusterOptions, data_dir: Path, reporter: Reporter) -> di
         reporter.event,
         replicas=options.replicas,
         project=options.upgrade_from,
+        quic=options.quic,
     )
     async with trio.open_nursery() as nursery:
         await nursery.start(interrupts.watch, nursery.cancel_scope)

@@ -9,6 +9,7 @@ from pathlib import Path
 import trio
 from kv_node.log_limits import LogLimits
 
+from launcher.certificates import make_certificates
 from launcher.node_process import HOST, NodeExitedError, NodeProcess, NodeState
 from launcher.ports import free_ports, is_free
 
@@ -37,12 +38,16 @@ class ClusterNodes:
         *,
         replicas: int | None = None,
         project: Path | None = None,
+        quic: bool = False,
     ) -> None:
         """
         Args:
             project: the checkout that the nodes start from, or None for this one.
         """
         self._project = project
+        self._certificates = None
+        if quic:
+            self._certificates = make_certificates(data_dir / "certificates", "demo", count)
         self._count, self._groups, self._data_dir, self._limits = count, groups, data_dir, limits
         self._log = log
         self._replicas = count if replicas is None else replicas
@@ -144,6 +149,11 @@ class ClusterNodes:
                     "--replicas",
                     str(self._replicas),
                     *self._limits.arguments(),
+                    *(
+                        (f"--quic={self._certificates}/node-{node_id}",)
+                        if self._certificates
+                        else ()
+                    ),
                     *(
                         word
                         for other, peer in peers.items()

@@ -52,6 +52,7 @@ class ClusterOptions:
     """Whether to change members and leaders, force snapshots, and create and remove groups."""
     upgrade_from: Path | None = None
     """A checkout of another version. Nodes start with it and get a rolling upgrade to this one."""
+    quic: bool = False
     limits: LogLimits = attrs.Factory(LogLimits)
     seed: int = 0
 

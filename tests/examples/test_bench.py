@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from benchmarks import cli, clients, groups, tls, years
+from benchmarks import cli, clients, groups, quic, tls, years
 from benchmarks.child import Child, NodeDirectory, killed_after
 from benchmarks.load import SteadyLoad
 from benchmarks.nodes import BenchNodes
@@ -237,6 +237,18 @@ def test_a_tiny_run_of_groups(tmp_path: Path) -> None:
     assert result["longest_proposal_ms"]["at_roll_overs"] > 0
     assert result["log_files"] < groups.ROLL_OVERS
     assert result["restart"]["first_proposal_seconds"] > result["restart"]["serving_seconds"] > 0
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+@pytest.mark.time_limit(300)
+def test_a_tiny_run_of_quic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tls, "ROUNDS", 1)
+    monkeypatch.setattr(quic, "SNAPSHOT_BYTES", 4 << 20)
+    result = quic.run_quic(1, tmp_path)
+    assert result["errors"] == 0
+    assert all(result[load.name]["quic"]["per_second"] for load in quic.LOADS)
+    assert all(result["targets"].values())
 
 
 @pytest.mark.processes

@@ -280,9 +280,11 @@ def no_nodes_left(tmp_path: Path) -> Iterator[None]:
 
 @processes
 @pytest.mark.usefixtures("no_nodes_left")
-def test_a_cluster_survives_kill_9_and_a_stopped_node(tmp_path: Path) -> None:
+@pytest.mark.parametrize("options", [(), pytest.param(["--quic"], marks=pytest.mark.slow)])
+def test_a_cluster_survives_kill_9_and_a_stopped_node(tmp_path: Path, options: list[str]) -> None:
     ended = run(
         CLUSTER,
+        *options,
         "--seconds",
         "6",
         "--kill-every",

@@ -20,6 +20,8 @@ from trioraft.transport import (
     RpcServerConfig,
     TcpTransport,
     TcpTransportConfig,
+    open_stream as open_any,
+    parse_address,
 )
 from trioraft.transport._config import Address
 from trioraft.wire import (
@@ -244,8 +246,7 @@ class Caller:
 
     @classmethod
     async def dial(cls, address: str) -> Caller:
-        at = Address.parse(address)
-        return cls(await trio.open_tcp_stream(at.host, at.port))
+        return cls(await open_any(parse_address(address)))
 
     async def say(self, body: bytes) -> None:
         await self.stream.send_all(encode_frame([body]))

@@ -15,6 +15,7 @@ from trioraft.transport import (
     Credentials,
     MemoryNetwork,
     MemoryTransport,
+    QuicTransport,
     RpcServer,
     RpcServerConfig,
     ServedNode,
@@ -56,6 +57,21 @@ class TestTls(TransportSuite):
         credentials = Credentials(self._authority.make(who.node_id, cluster=who.cluster_id))
         transport.use_tls(credentials)
         return Endpoint(transport, RpcServer(ANYWHERE, node, credentials))
+
+
+class TestQuic(TestTls):
+    seconds = 30
+
+    @pytest.mark.slow  # it sends 64 MiB
+    async def test_next_piece_waits_until_the_receiver_is_done(self) -> None:
+        await super().test_next_piece_waits_until_the_receiver_is_done()
+
+    async def make_endpoint(self, node: ServedNode) -> Endpoint:
+        who, transport = node.identity, QuicTransport(CONFIG)
+        credentials = Credentials(self._authority.make(who.node_id, cluster=who.cluster_id))
+        transport.use_tls(credentials)
+        server = RpcServerConfig(bind_addr="quic://127.0.0.1:0", frame_bytes_max=2 << 20)
+        return Endpoint(transport, RpcServer(server, node, credentials))
 
 
 class TestUnixSockets(TransportSuite):

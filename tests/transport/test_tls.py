@@ -55,15 +55,28 @@ def mint(tmp_path_factory: pytest.TempPathFactory) -> Mint:
     return Mint(tmp_path_factory.mktemp("mint"))
 
 
-def node(number: int, tls: TlsConfig | None, *, is_open: bool = False, **options: Any) -> Node:
+def node(
+    number: int,
+    tls: TlsConfig | None,
+    *,
+    is_open: bool = False,
+    at: RpcServerConfig = LOCAL,
+    **options: Any,
+) -> Node:
     """Return a node that uses TLS unless `tls` is None."""
     if is_open:
         options["config"] = OPEN
     made = Node(identity(number), **options)
     credentials = None if tls is None else Credentials(tls)
     made.transport.use_tls(credentials)
-    made.server = RpcServer(OPEN_SERVER if is_open else LOCAL, made, credentials)
+    made.server = RpcServer(OPEN_SERVER if is_open else at, made, credentials)
     return made
+
+
+@pytest.fixture(params=["127.0.0.1:0", "quic://127.0.0.1:0"], ids=["tcp", "quic"])
+def node_on(request: pytest.FixtureRequest) -> Callable[..., Node]:
+    """`node`, once over TCP and once over QUIC."""
+    return partial(node, at=RpcServerConfig(bind_addr=request.param))
 
 
 def refusals(here: Node) -> dict[str, int]:
@@ -410,10 +423,10 @@ async def test_openssl_error_is_chained_as_the_cause(
 # Nodes.
 
 
-async def test_all_connections_are_encrypted(mint: Mint) -> None:
+async def test_all_connections_are_encrypted(mint: Mint, node_on: Any) -> None:
     """Covers both connections, snapshots, and messages that the scheduler writes directly."""
-    one = node(1, mint.make(1))
-    two = node(2, mint.make(2), receiver=SnapshotTaker())
+    one = node_on(1, mint.make(1))
+    two = node_on(2, mint.make(2), receiver=SnapshotTaker())
     async with pair(one, two):
         one.transport.begin_round()
         one.transport.send_append_entries(2, [append(1, 2, size=100_000)])
@@ -493,13 +506,13 @@ async def test_TP_10_replayed_connection_is_rejected(mint: Mint) -> None:
 async def _refused(one: Node, two: Node) -> tuple[str, dict[str, int]]:
     """Let node 1 dial node 2; return node 1's last rejection and node 2's rejection counts."""
     async with pair(one, two, wait=False):
-        await until(lambda: one.peer(2).last_refusal is not None)
+        await until(lambda: one.peer(2).last_refusal is not None and bool(refusals(two)))
         assert one.peer(2).connects == 0
         return one.peer(2).last_refusal, refusals(two)
 
 
-async def test_a_stolen_certificate_of_node_3_is_not_node_1(mint: Mint) -> None:
-    told, noted = await _refused(node(1, mint.make(3)), node(2, mint.make(2)))
+async def test_a_stolen_certificate_of_node_3_is_not_node_1(mint: Mint, node_on: Any) -> None:
+    told, noted = await _refused(node_on(1, mint.make(3)), node_on(2, mint.make(2)))
     assert told.startswith(
         "wrong-node: rejected by the other side: the certificate belongs to node"
     )
@@ -507,32 +520,34 @@ async def test_a_stolen_certificate_of_node_3_is_not_node_1(mint: Mint) -> None:
     assert set(noted) == {"wrong-node"}
 
 
-async def test_dialer_sends_no_hello_to_a_node_with_the_wrong_certificate(mint: Mint) -> None:
-    two = node(2, mint.make(3))
-    told, _ = await _refused(node(1, mint.make(1)), two)
+async def test_dialer_sends_no_hello_to_a_node_with_the_wrong_certificate(
+    mint: Mint, node_on: Any
+) -> None:
+    two = node_on(2, mint.make(3))
+    told, _ = await _refused(node_on(1, mint.make(1)), two)
     assert told.startswith("wrong-node: rejected by this node: the certificate belongs to node 3")
     assert two.receiver.checked == []
 
 
-async def test_client_certificate_is_not_accepted_for_a_node(mint: Mint) -> None:
-    told, noted = await _refused(node(1, mint.make("1")), node(2, mint.make(2)))
+async def test_client_certificate_is_not_accepted_for_a_node(mint: Mint, node_on: Any) -> None:
+    told, noted = await _refused(node_on(1, mint.make("1")), node_on(2, mint.make(2)))
     assert "belongs to client 1 of cluster 'test', not to node 1" in told
     assert set(noted) == {"wrong-node"}
 
 
-async def test_a_node_of_another_cluster_with_the_same_authority(mint: Mint) -> None:
-    told, noted = await _refused(node(1, mint.make(1, cluster="b")), node(2, mint.make(2)))
+async def test_a_node_of_another_cluster_with_the_same_authority(mint: Mint, node_on: Any) -> None:
+    told, noted = await _refused(node_on(1, mint.make(1, cluster="b")), node_on(2, mint.make(2)))
     assert "belongs to node 1 of cluster 'b', not to node 1 of cluster 'test'" in told
     assert set(noted) == {"wrong-cluster"}
 
 
 async def test_an_unknown_authority_is_named_on_both_sides(
-    mint: Mint, caplog: pytest.LogCaptureFixture
+    mint: Mint, node_on: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The accepting side rejects it after the dialing side has finished its TLS handshake."""
     other = Mint(mint.directory, "other")
     tls = other.make(1, authorities=[mint, other])
-    told, noted = await _refused(node(1, tls), node(2, mint.make(2)))
+    told, noted = await _refused(node_on(1, tls), node_on(2, mint.make(2)))
     assert told.startswith("refused-certificate: the other side rejected our certificate")
     assert "unknown ca" in told
     assert set(noted) == {"bad-certificate"}
@@ -540,11 +555,11 @@ async def test_an_unknown_authority_is_named_on_both_sides(
 
 
 async def test_dialing_side_rejects_an_unknown_authority(
-    mint: Mint, caplog: pytest.LogCaptureFixture
+    mint: Mint, node_on: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     other = Mint(mint.directory, "other")
     tls = other.make(2, authorities=[mint, other])
-    told, noted = await _refused(node(1, mint.make(1)), node(2, tls))
+    told, noted = await _refused(node_on(1, mint.make(1)), node_on(2, tls))
     assert told.startswith("bad-certificate: ")
     assert "it is not signed by a trusted authority" in told
     await until(lambda: "unknown ca" in caplog.text)
@@ -552,11 +567,13 @@ async def test_dialing_side_rejects_an_unknown_authority(
 
 
 async def test_a_certificate_that_expires_while_its_node_runs(
-    mint: Mint, monkeypatch: pytest.MonkeyPatch
+    mint: Mint, node_on: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Simulate a node that started while its certificate was valid.
     monkeypatch.setattr("trioraft.transport._tls._self_handshake", _let_pass)
-    told, noted = await _refused(node(1, mint.make(1, begin=-9, end=-1)), node(2, mint.make(2)))
+    told, noted = await _refused(
+        node_on(1, mint.make(1, begin=-9, end=-1)), node_on(2, mint.make(2))
+    )
     assert told.startswith("refused-certificate: ")
     assert "certificate expired" in told
     assert set(noted) == {"bad-certificate"}
@@ -573,8 +590,8 @@ def _let_pass(
     return [own]
 
 
-async def test_a_caller_without_a_certificate(mint: Mint) -> None:
-    two = node(2, mint.make(2))
+async def test_a_caller_without_a_certificate(mint: Mint, node_on: Any) -> None:
+    two = node_on(2, mint.make(2))
     with trio.fail_after(10):
         async with trio.open_nursery() as nursery:
             await two.listen(nursery)
@@ -590,9 +607,9 @@ async def test_a_caller_without_a_certificate(mint: Mint) -> None:
             nursery.cancel_scope.cancel()
 
 
-async def test_old_tls_versions_are_rejected(mint: Mint) -> None:
+async def test_old_tls_versions_are_rejected(mint: Mint, node_on: Any) -> None:
     tls = mint.make(1)
-    two = node(2, mint.make(2))
+    two = node_on(2, mint.make(2))
     with trio.fail_after(10):
         async with trio.open_nursery() as nursery:
             await two.listen(nursery)

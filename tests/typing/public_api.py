@@ -156,6 +156,7 @@ async def embed() -> None:
     storage = trioraft.WalStorage(
         trioraft.StorageConfig(base_dir="raft-data", sync_on_write=True, max_log_file_size=64 << 20)
     )
+    trioraft.QuicTransport(trioraft.TcpTransportConfig()).check_address("quic://db-1:5001")
     transport = trioraft.TcpTransport(
         trioraft.TcpTransportConfig(
             connect_timeout=10,

@@ -14,7 +14,7 @@ from .._paths import absolute_path
 from .._types import GroupId, NodeId
 from ..client import Cluster, Connection, connect as connect_cluster, connect_node
 from ..manager import DIRECTORY
-from ..transport import TcpTransportConfig, TlsConfig, parse_address
+from ..transport import QuicAddress, TcpTransportConfig, TlsConfig, check_quic, parse_address
 
 NODE: Final = _discovery.DEFAULT_ADDRESS
 FILES: Final = _discovery.FILES
@@ -50,7 +50,9 @@ def tls_for(options: Namespace, addresses: Iterable[str]) -> TlsConfig | None:
     if options.certificates:
         return certificates_in(options.certificates)
     for address in addresses:
-        if not (options.insecure or parse_address(address).is_loopback):
+        if isinstance(parsed := parse_address(address), QuicAddress):
+            check_quic(address, has_tls=False, advice="pass --certificates DIR")
+        if not (options.insecure or parsed.is_loopback):
             raise ConfigError(
                 f"{address} is on another host, and the connection would be unencrypted: pass"
                 " --certificates DIR, or accept the risk with --insecure"

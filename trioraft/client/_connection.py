@@ -12,6 +12,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from typing import Any, Final, Self, TypeAlias
 
+import attrs
 import trio
 
 from .._errors import EntryTooLargeError, OutcomeUnknownError, TransportError, WireError
@@ -81,8 +82,8 @@ async def connect_node(
     """Connect to one node for the duration of the block.
 
     Args:
-        address: ``host:port`` or ``unix:/path``. Of a name with several IP addresses, the first to
-            complete the handshake is used.
+        address: ``host:port``, ``quic://host:port`` or ``unix:/path``. Of a name with several IP
+            addresses, the first to complete the handshake is used.
         cluster_id: the expected cluster; a node of another cluster rejects the connection. An empty
             string matches any cluster, but only for local clients and clients with a certificate.
         node_id: the expected node; any other rejects the connection. 0 matches any node.
@@ -112,7 +113,7 @@ async def connect_node(
         if not isinstance(parsed, Address):
             return [partial(_open_stream, parse_address(address))]
         hosts = _shuffled(await look_up(parsed))
-        return [partial(_open_stream, Address(host, parsed.port)) for host in hosts]
+        return [partial(_open_stream, attrs.evolve(parsed, host=host)) for host in hosts]
 
     if isinstance(parsed, UnixAddress):
         credentials = None

@@ -30,10 +30,12 @@ from ..transport import (
     Identity,
     MemoryTransport,
     MultiplexedTransport,
+    QuicTransport,
     RpcServer,
     RpcServerConfig,
     TlsConfig,
     check_protected,
+    over_quic,
     warn_of_low_limit,
 )
 from ..wire import check_cluster_id
@@ -312,8 +314,8 @@ async def open_manager(
         server: the listener's configuration. None for a transport with its own listener, such as
             `MemoryTransport`.
         tls: this node's certificate files. All TCP connections then use mutual TLS. Required for
-            non-loopback addresses, unless the listener and the transport are configured with
-            `insecure`.
+            QUIC, and for non-loopback addresses unless the listener and the transport are
+            configured with `insecure`.
         addresses: the address of every node that can be a group member; the same on all nodes. A
             node listed here notifies its peers when it starts at a new address. An address
             announced later overrides the configured one, with a warning; if the node is unreachable
@@ -373,6 +375,8 @@ async def open_manager(
     credentials = None if tls is None else await read_certificates(tls, cluster_id, node_id)
     transport.use_tls(credentials)
     if server is not None:
+        if isinstance(transport, QuicTransport):
+            server = attrs.evolve(server, bind_addr=str(over_quic(server.address)))
         check_protected(server.address, server, is_encrypted=credentials is not None)
     addresses = check_addresses(addresses or {}, transport)
     check_flag("admit_by_certificate", admit_by_certificate)

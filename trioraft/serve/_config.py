@@ -19,10 +19,12 @@ from ..manager import MultiRaftConfig, PlacementConfig, Rights
 from ..storage import StorageConfig
 from ..transport import (
     Address,
+    QuicAddress,
     RpcServerConfig,
     TcpTransportConfig,
     TlsConfig,
     check_distinct,
+    check_quic,
     parse_address,
 )
 from ..web import check_site
@@ -126,6 +128,7 @@ def resolve(
     nodes = {**settings["nodes"], node_id: _own_address(settings, node_id)}
     settings.resolve_paths(node_id)
     settings.derive("listen", nodes[node_id], "advertise" if settings["advertise"] else "nodes")
+    _check_same_protocol(settings, nodes[node_id])
     for table in ("transport", "server"):
         if settings["insecure"]:
             settings.derive(f"{table}.insecure", True, "insecure")
@@ -208,6 +211,18 @@ def _own_address(settings: Settings, node_id: NodeId) -> str:
     with settings.blame("advertise", "listen"):
         check_distinct({**settings["nodes"], node_id: address}, "`nodes`")
     return address
+
+
+def _check_same_protocol(settings: Settings, own: str) -> None:
+    """Reject a node that listens on TCP where others dial QUIC, or the reverse."""
+    listen = settings["listen"]
+    kinds = {type(parse_address(each, low=0)) for each in (listen, own)}
+    with settings.blame("listen"):
+        if kinds == {Address, QuicAddress}:
+            raise ConfigError(
+                f"this node would listen on {listen}, but the others dial {own}: write quic:// in"
+                " both addresses, or in neither"
+            )
 
 
 def _is_on(address: str, host: str) -> bool:
@@ -305,10 +320,9 @@ def _placement(settings: Settings, directories: list[Path]) -> PlacementConfig:
 
 def _check_protected(settings: Settings, config: NodeConfig) -> None:
     """Reject plaintext between hosts as `open_manager` would, but with advice about our keys."""
-    if config.tls is not None:
-        return
+    has_tls = config.tls is not None
     with settings.blame("admit_by_certificate"):
-        if config.admit_by_certificate:
+        if config.admit_by_certificate and not has_tls:
             raise ConfigError("without TLS, anyone could join: set tls_dir")
     dialled = {
         "nodes": settings["nodes"].values(),
@@ -321,7 +335,10 @@ def _check_protected(settings: Settings, config: NodeConfig) -> None:
         ("listen", settings["listen"], config.server.insecure),
     ):
         with settings.blame(name):
-            if not (is_allowed or parse_address(address, low=0).is_loopback):
+            if isinstance(parsed := parse_address(address, low=0), QuicAddress):
+                advice = "set tls_dir (see `trioraft certificates`)"
+                check_quic(address, has_tls=has_tls, advice=advice)
+            if not (has_tls or is_allowed or parsed.is_loopback):
                 raise ConfigError(
                     f"{address} is not a loopback address, and plain TCP is unprotected: set"
                     " tls_dir (see `trioraft certificates`), or accept the risk with insecure"

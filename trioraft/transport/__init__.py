@@ -1,7 +1,7 @@
 """Carries messages between nodes.
 
-A node depends only on the `MultiplexedTransport` contract. `TcpTransport` implements it over TCP
-and Unix sockets, and `MemoryTransport` over in-memory streams for tests.
+A node depends only on the `MultiplexedTransport` contract. `TcpTransport` implements it over TCP,
+QUIC and Unix sockets, and `MemoryTransport` over in-memory streams for tests.
 
 The path of a message from a group on node 1 to the same group on node 2:
 
@@ -35,7 +35,7 @@ Files: `_contract` (interfaces), `_config` (limits and addresses), `_tcp` (socke
 `TcpTransport`), `_peer` (dialling and reconnecting), `_outbox` (send queue), `_connection` (sender
 task), `_handshake`, `_server` (listener), `_inbound` (reading a peer's connection), `_calls`
 (client connections), `_tls`, `_forking` (closing sockets in forked children), `_memory` (test
-network).
+network), `quic` and `_quic_transport`.
 """
 
 from __future__ import annotations
@@ -44,11 +44,14 @@ from ._calls import CallLink as CallLink, ClientRole as ClientRole
 from ._config import (
     Address as Address,
     AnyAddress as AnyAddress,
+    QuicAddress as QuicAddress,
     RpcServerConfig as RpcServerConfig,
     TcpTransportConfig as TcpTransportConfig,
     UnixAddress as UnixAddress,
     check_distinct as check_distinct,
     check_protected as check_protected,
+    check_quic as check_quic,
+    over_quic as over_quic,
     parse_address as parse_address,
 )
 from ._contract import (
@@ -69,6 +72,7 @@ from ._contract import (
 from ._forking import close_in_children as close_in_children
 from ._handshake import greet as greet
 from ._memory import MemoryNetwork as MemoryNetwork, MemoryTransport as MemoryTransport
+from ._quic_transport import QuicTransport as QuicTransport
 from ._server import (
     RpcServer as RpcServer,
     ServedNode as ServedNode,

@@ -1,11 +1,12 @@
 """Transport settings and address parsing. Sizes are in bytes and times in seconds.
 
 An address is ``host:port``, ``[::1]:port`` for IPv6, or ``unix:/path``. A listener may also use
-``*:port`` for all interfaces.
+``*:port`` for all interfaces. The prefix ``quic://`` selects QUIC instead of TCP.
 """
 
 from __future__ import annotations
 
+import importlib
 import ipaddress
 import os
 import re
@@ -24,6 +25,7 @@ from ..wire import BATCH_BYTES_MAX, FRAME_BYTES_LIMIT
 
 _FORMS = "an address is host:port, or [address]:port for IPv6, with a port from {low} to 65535"
 
+_QUIC: Final = "quic://"
 _UNIX: Final = "unix:"
 _UNIX_FORM = "the address of a Unix socket is unix:/absolute/path"
 
@@ -80,6 +82,14 @@ class Address:
 
 
 @attrs.frozen
+class QuicAddress(Address):
+    """A host and a UDP port, for QUIC."""
+
+    def __str__(self) -> str:
+        return f"{_QUIC}{Address(self.host, self.port)}"
+
+
+@attrs.frozen
 class UnixAddress:
     """The path of a Unix socket. Its file permissions control who may connect."""
 
@@ -133,7 +143,7 @@ AnyAddress: TypeAlias = Address | UnixAddress
 
 
 def parse_address(text: str, *, low: int = 1) -> AnyAddress:
-    """Parse a TCP or Unix socket address.
+    """Parse a TCP, QUIC or Unix socket address.
 
     Args:
         low: the lowest allowed port. Pass 0 for a bind address.
@@ -141,8 +151,15 @@ def parse_address(text: str, *, low: int = 1) -> AnyAddress:
     Raises:
         ConfigError: the address is malformed.
     """
+    if text_of(text).startswith(_QUIC):
+        return QuicAddress.parse(text.removeprefix(_QUIC), low=low)
     is_unix = text_of(text).startswith(_UNIX)
     return UnixAddress.parse(text) if is_unix else Address.parse(text, low=low)
+
+
+def over_quic(address: AnyAddress) -> AnyAddress:
+    """Return the QUIC address with the same host and port. A Unix socket stays what it is."""
+    return QuicAddress(address.host, address.port) if isinstance(address, Address) else address
 
 
 def check_distinct(addresses: Mapping[NodeId, str], name: str = "`addresses`") -> None:
@@ -308,8 +325,8 @@ class RpcServerConfig:
     """A node's bind address, and the limits on its incoming connections."""
 
     bind_addr: str = attrs.field(default="127.0.0.1:5001")
-    """``host:port``, ``[::1]:port`` or ``unix:/path``. Port 0 picks a free port. A name binds all
-    its addresses, and ``*:port`` all IPv4 and IPv6 interfaces.
+    """``host:port``, ``[::1]:port``, ``quic://host:port`` or ``unix:/path``. Port 0 picks a free
+    port. A name binds all its addresses, and ``*:port`` all IPv4 and IPv6 interfaces.
     """
 
     max_connections: int = attrs.field(default=1024, validator=whole(1, 1 << 16))
@@ -396,10 +413,28 @@ def check_protected(
     """Reject plaintext TCP beyond this host, unless `insecure` is set.
 
     Raises:
-        ConfigError: the address is not loopback, and neither TLS nor `insecure` is set.
+        ConfigError: the address is not loopback, and neither TLS nor `insecure` is set; or see
+            `check_quic`.
     """
+    if isinstance(address, QuicAddress):
+        check_quic(str(address), has_tls=is_encrypted)
     if not (is_encrypted or config.insecure or address.is_loopback):
         raise ConfigError(
             f"{address} is not a loopback address, and plain TCP is unprotected: pass"
             f" tls=TlsConfig(...), or set insecure=True in {type(config).__name__}"
         )
+
+
+def check_quic(subject: str, *, has_tls: bool, advice: str = "pass tls=TlsConfig(...)") -> None:
+    """Check that QUIC can be used, and import its code, so that the first dial does not have to.
+
+    Raises:
+        ConfigError: there is no TLS, or aioquic is not installed.
+    """
+    if not has_tls:
+        raise ConfigError(f"{subject} needs TLS, even on loopback or with insecure: {advice}")
+    try:
+        importlib.import_module(".quic", __package__)
+    except ImportError as error:
+        text = f"{subject} needs an extra: pip install 'trioraft[quic]' ({error})"
+        raise ConfigError(text) from None

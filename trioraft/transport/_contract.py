@@ -343,7 +343,7 @@ class MultiplexedTransport(ABC):
 
 
 class Acceptor(ABC):
-    """The listening side of a transport. `RpcServer` is the one for TCP and Unix sockets.
+    """The listening side of a transport. `RpcServer` serves TCP, QUIC and Unix sockets.
     `MemoryTransport` needs no separate listener.
     """
 

@@ -21,7 +21,7 @@ import trio
 
 from .._platform import at_fork
 
-_sockets: Final = WeakSet[trio.socket.SocketType]()
+_sockets: Final = WeakSet[trio.socket.SocketType | socket.socket]()
 _no_fork: Final = threading.RLock()
 
 
@@ -75,6 +75,15 @@ async def connect_socket(family: int, address: str | tuple[str, int]) -> trio.So
     except BaseException:
         connection.close()
         raise
+
+
+def datagram_socket(family: int) -> socket.socket:
+    """Return a non-blocking UDP socket that forked children close."""
+    with _no_fork:
+        made = socket.socket(family, socket.SOCK_DGRAM)
+        _sockets.add(made)
+    made.setblocking(False)
+    return made
 
 
 def _close_all() -> None:

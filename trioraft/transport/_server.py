@@ -21,7 +21,9 @@ import errno
 import logging
 import os
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final, Protocol
 
 import attrs
@@ -41,7 +43,14 @@ from ..wire import (
     decode_hello,
 )
 from ._calls import SHARE, Buffers, CallLink, ClientRole, InboundCalls, Load
-from ._config import AnyAddress, RpcServerConfig, UnixAddress, check_protected, parse_address
+from ._config import (
+    AnyAddress,
+    QuicAddress,
+    RpcServerConfig,
+    UnixAddress,
+    check_protected,
+    parse_address,
+)
 from ._contract import (
     Acceptor,
     Caller,
@@ -165,7 +174,7 @@ class _Caller:
 
 
 class RpcServer(Acceptor):
-    """The listener of a node, on TCP or on a Unix socket."""
+    """The listener of a node, on TCP, on QUIC or on a Unix socket."""
 
     def __init__(
         self,
@@ -176,10 +185,11 @@ class RpcServer(Acceptor):
         """
         Args:
             credentials: if given, TCP connections must use TLS unless `insecure` is set. If None,
-                only plaintext is accepted.
+                only plaintext is accepted. QUIC always requires them.
 
         Raises:
-            ConfigError: the address is not loopback, and neither TLS nor `insecure` is set.
+            ConfigError: the address is not loopback, and neither TLS nor `insecure` is set; or it
+                is a QUIC address, and TLS or aioquic is missing.
         """
         check_protected(config.address, config, is_encrypted=credentials is not None)
         self._config, self._node, self._credentials = config, manager, credentials
@@ -208,7 +218,7 @@ class RpcServer(Acceptor):
         """
         address = self._config.address
         try:
-            listeners, bound = await open_listeners(address, self._config.backlog)
+            listeners, bound = await self._listen(address)
         except OSError as error:
             raise TransportError("bind", None, f"cannot listen on {address}: {error}") from error
         if not address.is_loopback and self._takes_plain_text:
@@ -223,13 +233,24 @@ class RpcServer(Acceptor):
             logger.info("listening on %s", ", ".join(bound))
         async with trio.open_nursery() as nursery:
             for listener in listeners:
-                nursery.start_soon(self._accept, listener, nursery)
+                nursery.start_soon(listener)
             task_status.started(bound)
 
-    async def _accept(
-        self, listener: trio.abc.Listener[trio.SocketStream], nursery: trio.Nursery
-    ) -> None:
-        async with listener:
+    async def _listen(
+        self, address: AnyAddress
+    ) -> tuple[list[Callable[[], Awaitable[None]]], list[str]]:
+        """Bind an address. Return the task that serves each socket, and the socket's address."""
+        if isinstance(address, QuicAddress):
+            from . import quic  # it needs an extra
+
+            opened = await quic.open_listeners(address)
+            bound = [str(each.address) for each in opened]
+            return [partial(each.serve, self.serve_stream) for each in opened], bound
+        listeners, bound = await open_listeners(address, self._config.backlog)
+        return [partial(self._accept, each) for each in listeners], bound
+
+    async def _accept(self, listener: trio.abc.Listener[trio.SocketStream]) -> None:
+        async with trio.open_nursery() as nursery, listener:
             while True:
                 try:
                     stream = await listener.accept()
@@ -302,6 +323,8 @@ class RpcServer(Acceptor):
 
     @property
     def _takes_plain_text(self) -> bool:
+        if isinstance(self._config.address, QuicAddress):
+            return False
         return self._credentials is None or self._config.insecure
 
     async def _greet(

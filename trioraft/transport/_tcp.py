@@ -25,7 +25,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
 import trio
@@ -38,6 +38,7 @@ from ..wire import FRAME_OVERHEAD_MAX, Envelope, Pulse
 from ._config import (
     Address,
     AnyAddress,
+    QuicAddress,
     TcpTransportConfig,
     UnixAddress,
     check_protected,
@@ -48,6 +49,8 @@ from ._forking import close_in_children, connect_socket
 from ._outbox import SendRound
 from ._peer import LossReporter, OpenStream, Peer
 from ._tls import NO_TLS, Credentials, TlsError
+
+S = TypeVar("S", bound=trio.abc.Stream)
 
 _MODE = 0o600
 """Only the owner may connect."""
@@ -219,12 +222,12 @@ async def look_up(address: Address) -> list[str]:
     return list(dict.fromkeys(str(place[0]) for *_, place in found))
 
 
-async def _dial(address: Address) -> trio.SocketStream:
+async def _dial(address: Address, connect: Callable[[str, int], Awaitable[S]]) -> S:
     *others, last = await look_up(address)
     for host in others:
         with trio.move_on_after(_NEXT_SECONDS), suppress(OSError):
-            return await _connect(host, address.port)
-    return await _connect(last, address.port)
+            return await connect(host, address.port)
+    return await connect(last, address.port)
 
 
 async def _connect(ip: str, port: int) -> trio.SocketStream:
@@ -287,7 +290,7 @@ async def open_tcp(address: Address, *, nodelay: bool, keepalive: bool) -> trio.
     Raises:
         OSError: the connection failed.
     """
-    stream = await _dial(address)
+    stream = await _dial(address, _connect)
     try:
         set_options(stream, nodelay=nodelay, keepalive=keepalive)
     except OSError:
@@ -298,12 +301,16 @@ async def open_tcp(address: Address, *, nodelay: bool, keepalive: bool) -> trio.
 
 async def open_stream(
     address: AnyAddress, *, nodelay: bool = True, keepalive: bool = True
-) -> trio.SocketStream:
-    """Connect to a TCP address or a Unix socket.
+) -> trio.abc.Stream:
+    """Connect to a TCP or QUIC address, or to a Unix socket.
 
     Raises:
         OSError: the connection failed.
     """
+    if isinstance(address, QuicAddress):
+        from . import quic  # it needs an extra
+
+        return await _dial(address, quic.connect)
     return await (
         open_unix(address)
         if isinstance(address, UnixAddress)
@@ -340,8 +347,8 @@ def remote_address(stream: trio.SocketStream, here: AnyAddress) -> str:
 
 
 class TcpTransport(MultiplexedTransport):
-    """The sending side of a node, over TCP or Unix sockets. It keeps a control and an append
-    connection to each peer, and opens one for each snapshot.
+    """The sending side of a node, over TCP, or over Unix sockets or QUIC for addresses that say so.
+    It keeps a control and an append connection to each peer, and opens one for each snapshot.
     """
 
     def __init__(
@@ -354,9 +361,9 @@ class TcpTransport(MultiplexedTransport):
         """
         Args:
             random: the source of backoff jitter.
-            open_stream: replaces plain TCP for ``host:port`` addresses; Unix sockets do not use it.
-                You are then responsible for securing the streams, and `insecure` is not checked. If
-                `open_manager` is given `tls`, the streams are wrapped in TLS.
+            open_stream: replaces plain TCP for ``host:port`` addresses; Unix sockets and QUIC do
+                not use it. You are then responsible for securing the streams, and `insecure` is not
+                checked. If `open_manager` is given `tls`, the streams are wrapped in TLS.
         """
         check_kind("config", config, TcpTransportConfig)
         self._config = config if config is not None else TcpTransportConfig()
@@ -429,10 +436,9 @@ class TcpTransport(MultiplexedTransport):
 
     def _parse(self, address: str) -> AnyAddress:
         parsed = parse_address(address)
+        is_custom = self._is_protected and not isinstance(parsed, QuicAddress)
         check_protected(
-            parsed,
-            self._config,
-            is_encrypted=self._is_protected or self._credentials is not None,
+            parsed, self._config, is_encrypted=is_custom or self._credentials is not None
         )
         return parsed
 
@@ -450,6 +456,10 @@ class TcpTransport(MultiplexedTransport):
     async def _open_stream(self, address: AnyAddress) -> trio.abc.Stream:
         if isinstance(address, UnixAddress):
             return await open_unix(address)
+        if isinstance(address, QuicAddress):
+            if self._credentials is None:  # they were removed after the address was checked
+                raise TlsError("no-certificate", f"{address} needs TLS")
+            return await self._credentials.client_stream(await open_stream(address))
         stream = await self._open_tcp(address)
         close_in_children(stream)
         if self._credentials is None:

@@ -1,0 +1,105 @@
+"""Outgoing QUIC connections, each with a UDP socket of its own."""
+
+from __future__ import annotations
+
+import errno
+import socket
+import ssl
+from contextlib import suppress
+from typing import Final
+
+import trio
+from aioquic.quic.connection import QuicConnection
+
+from .._forking import datagram_socket
+from ._stream import BATCH, DATAGRAM_BYTES_MAX, QuicStream, SocketAddress, configuration
+
+SILENCE_SECONDS: Final = 5.0
+"""How long a write may remain unanswered. A restarted listener ignores its old connections, and
+aioquic has no stateless reset, so only the much longer ping timeout would end them otherwise.
+"""
+
+_ADDRESS_IS_GONE: Final = frozenset({errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EINVAL})
+"""The errors of `send` after this host has lost the socket's local address."""
+
+
+async def connect(ip: str, port: int) -> QuicStream:
+    """Open a connection. It has no timeout of its own.
+
+    Raises:
+        OSError: nothing listens there, or the handshake failed.
+
+    Cancellation: the connection is closed.
+    """
+    await trio.lowlevel.checkpoint()
+    dialler = _Dialler(ip, port)
+    # NB: like a TCP connection in the kernel, this one must go on after its stream was closed, to
+    # deliver the rest. The task ends with the connection, at most `LINGER_SECONDS` later.
+    trio.lowlevel.spawn_system_task(dialler.run, name=f"QUIC connection to {ip}, port {port}")
+    try:
+        await dialler.stream.wait_connected()
+    except BaseException:
+        await trio.aclose_forcefully(dialler.stream)  # noqa: ASYNC102  # waits for nothing
+        raise
+    return dialler.stream
+
+
+class _Dialler:
+    def __init__(self, ip: str, port: int) -> None:
+        self._target = ip, port
+        self._quic = QuicConnection(
+            configuration=configuration(
+                is_client=True, verify_mode=ssl.CERT_NONE, migrate_to_preferred_address=False
+            )
+        )
+        self._quic.connect(self._target, trio.current_time())
+        self.stream: Final = QuicStream(self._quic, self._send, silence_max=SILENCE_SECONDS)
+        self._socket = self._open_socket()
+
+    def _open_socket(self) -> socket.socket:
+        opened = datagram_socket(socket.AF_INET6 if ":" in self._target[0] else socket.AF_INET)
+        try:
+            opened.connect(self._target)  # only a connected socket learns that a port is closed
+        except BaseException:
+            opened.close()
+            raise
+        return opened
+
+    async def run(self) -> None:
+        """Run the connection until it ends. Never raises, because it is a system task."""
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._receive)
+                await self.stream.run()
+                nursery.cancel_scope.cancel()
+        finally:
+            self._socket.close()
+
+    async def _receive(self) -> None:
+        try:
+            while True:
+                # `_move` interrupts the wait.
+                with suppress(BlockingIOError, trio.ClosedResourceError):
+                    await trio.lowlevel.wait_readable(self._socket)
+                    for _ in range(BATCH):
+                        self.stream.feed(self._socket.recv(DATAGRAM_BYTES_MAX), self._target)
+                self.stream.step()
+        except OSError as error:
+            self.stream.step()  # the last datagrams may have had data
+            self.stream.fail(error)
+
+    def _send(self, datagram: bytes, _target: SocketAddress) -> None:
+        try:
+            self._socket.send(datagram)
+        except ConnectionRefusedError as error:
+            self.stream.fail(error)
+        except OSError as error:  # the datagram is lost, and QUIC retransmits its data
+            if error.errno in _ADDRESS_IS_GONE:
+                self._move()
+
+    def _move(self) -> None:
+        """Continue from the host's current address, if it has a route."""
+        with suppress(OSError):
+            old, self._socket = self._socket, self._open_socket()
+            trio.lowlevel.notify_closing(old)
+            old.close()
