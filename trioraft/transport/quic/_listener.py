@@ -20,7 +20,7 @@ from functools import partial
 from typing import Final, TypeAlias
 
 import trio
-from aioquic.buffer import Buffer
+from aioquic.buffer import Buffer  # type: ignore[attr-defined]  # imported there without `as`
 from aioquic.quic import events
 from aioquic.quic.configuration import SMALLEST_MAX_DATAGRAM_SIZE, QuicConfiguration
 from aioquic.quic.connection import QuicConnection
@@ -129,7 +129,7 @@ class QuicListener:
         """
         with self._socket:
             async with trio.open_nursery() as nursery:
-                start = partial(nursery.start_soon, self._run, handler)
+                start = partial(nursery.start_soon, partial(self._run, handler))
                 while True:
                     await trio.lowlevel.wait_readable(self._socket)
                     for stream in self._read_batch(start):
