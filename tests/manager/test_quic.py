@@ -67,7 +67,9 @@ def test_a_quic_address_differs_from_the_tcp_one(text):
     assert parse_address(text) != parse_address(text.removeprefix("quic://"))
 
 
-@pytest.mark.parametrize("text", ["quic://", "quic://db-1", "quic://unix:/run/1", "quic://*:1"])
+@pytest.mark.parametrize(
+    "text", ["quic://", "quic://db-1", "quic://unix:/run/1", "quic://*:1", "QUIC://db:1"]
+)
 def test_malformed_quic_addresses(text):
     with pytest.raises(ConfigError):
         parse_address(text)

@@ -41,6 +41,26 @@ async def test_large_requests_take_turns(autojump_clock, nursery):
     assert (received, buffers.incoming) == ([2 * MIB] * 20, 0)
 
 
+async def test_a_slow_upload_does_not_time_out_its_sender(autojump_clock, nursery):
+    node, stream = linked(Buffers(16 * MIB))
+    client = CallLink(stream, frame_bytes_max=16 * MIB, read_timeout=4, write_timeout=30)
+    frame = encode_frame([bytes(MIB)])
+
+    async def answer(_nursery):
+        node.put(encode_frame([b"%d bytes" % len(await node.receive())]))
+        await trio.sleep_forever()
+
+    async def upload():
+        for start in range(0, len(frame), MIB // 32):
+            await trio.sleep(0.5)
+            await stream.send_all(frame[start : start + MIB // 32])
+
+    nursery.start_soon(node.run, answer)
+    nursery.start_soon(upload)
+    assert await client.receive() == b"1048576 bytes"
+    assert trio.current_time() > 16
+
+
 async def test_a_client_that_does_not_read_holds_the_budget_until_it_is_closed(autojump_clock):
     buffers = Buffers(MIB)
     (stalled, _), (other, _) = linked(buffers), linked(buffers)

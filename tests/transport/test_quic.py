@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import errno
-import os
 import random
 import socket
 import ssl
+import time
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -131,11 +131,7 @@ async def test_the_stream_meets_trios_contract():
             await pair[1].send_all(bytes(WINDOW))
             return pair
 
-        await trio.testing.check_two_way_stream(site.connect, None)
-        one, _ = await clogged()
-        with trio.move_on_after(0.05) as scope:
-            await one.wait_send_all_might_not_block()
-        assert scope.cancelled_caught
+        await trio.testing.check_two_way_stream(site.connect, clogged)
 
 
 @pytest.mark.parametrize("closer", [0, 1], ids=["dialler", "listener"])
@@ -183,6 +179,17 @@ async def test_a_violation_ends_that_connection_only(stream_id, data):
         await check_echo(*good)
 
 
+async def test_credit_for_data_that_is_still_queued_is_a_violation():
+    async with listening() as site:
+        bad, victim = await site.connect()
+        await check_echo(bad, victim)
+        victim._send = lambda *_: None  # nothing is acknowledged, so congestion control holds back
+        await victim.send_all(bytes(WINDOW // 2))
+        bad._write(6, (WINDOW // 2).to_bytes(8, "little"))
+        with pytest.raises(trio.BrokenResourceError, match="violated flow control"):
+            await victim.receive_some()
+
+
 async def test_an_exception_in_aioquic_ends_that_connection_only():
     async with listening() as site:
         (dialled, failing), good = await site.connect(), await site.connect()
@@ -227,6 +234,17 @@ async def test_an_unanswered_write_ends_the_connection(monkeypatch):
             await dialled.receive_some()
 
 
+async def test_a_stall_of_this_process_is_not_silence_of_the_other(monkeypatch):
+    monkeypatch.setattr(_dialler, "SILENCE_SECONDS", 0.01)
+    async with listening() as site:
+        dialled, accepted = await site.connect()
+        for _ in range(3):
+            await dialled.send_all(b"x")
+            time.sleep(0.02)  # noqa: ASYNC251  # the stall
+            assert await accepted.receive_some() == b"x"
+            await check_echo(accepted, dialled)
+
+
 async def test_a_closed_port_is_reported_at_once():
     async with listening() as site:
         pass
@@ -248,26 +266,29 @@ async def test_a_connection_survives_a_new_port_and_a_new_id():
         await check_echo(dialled, accepted)
 
 
-async def test_a_dialler_that_loses_its_address_continues_from_another(monkeypatch):
-    sockets, lost = [], []
+@pytest.mark.parametrize("is_reported", [True, False], ids=["as with IPv4", "as with IPv6"])
+async def test_a_dialler_that_loses_its_address_continues_from_another(monkeypatch, is_reported):
+    address = "127.0.0.1"
 
     class Socket(socket.socket):
         def send(self, data):
-            if self in lost:
+            if self.getsockname()[0] == address:
+                super().send(data)
+            elif is_reported:
                 raise OSError(errno.ENETUNREACH, "Network is unreachable")
-            return super().send(data)
 
     def make(family):
-        sockets.append(made := Socket(family, socket.SOCK_DGRAM))
+        made = Socket(family, socket.SOCK_DGRAM)
         made.setblocking(False)
-        made.bind((f"127.0.0.{len(sockets)}", 0))
+        made.bind((address, 0))
         return made
 
     monkeypatch.setattr(_dialler, "datagram_socket", make)
+    monkeypatch.setattr(_dialler, "ROUTE_SECONDS", 60 if is_reported else 0.05)
     async with listening() as site:
         dialled, accepted = await site.connect()
         await check_echo(dialled, accepted)
-        lost += sockets
+        address = "127.0.0.2"
         await check_echo(dialled, accepted)
         assert accepted._quic.get_peer_address()[0] == "127.0.0.2"
 
@@ -359,8 +380,12 @@ async def test_malformed_datagrams_affect_no_connection(seed):
         streams = await site.connect()
         stranger = Stranger(site.address)
         await stranger.get_token()
-        known_id = next(iter(site.listener._routes))
-        samples = [stranger.next_datagram(), b"\x40" + known_id + os.urandom(40), os.urandom(3000)]
+        known_id = streams[1]._quic.host_cid
+        samples = [
+            stranger.next_datagram(),
+            b"\x40" + known_id + rng.randbytes(40),
+            rng.randbytes(3000),
+        ]
         with stranger.socket:
             for number in range(600):
                 datagram = bytearray(rng.choice(samples))

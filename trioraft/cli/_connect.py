@@ -227,7 +227,10 @@ async def at_member(options: Namespace) -> AsyncIterator[tuple[Connection, Group
 
 
 _ADVICE: Final = {
-    "away": "; is the node running, and is that its `listen` address? Set the address with {}",
+    "away": (
+        "; is the node running, and is that its `listen` address? It needs quic:// if and only if"
+        " the node uses QUIC. Set the address with {}"
+    ),
     "plain-text": "; pass your certificate directory with --certificates",
     "no-tls": "; if the node does not use TLS, omit --certificates",
     "wrong-cluster": "; pass its cluster id with --cluster, or another address as {}",

@@ -18,7 +18,7 @@ EXIT_CODES_HELP: Final = (
 )
 INSECURE_HELP: Final = "allow a connection to another host without TLS"
 _NODE_HELP: Final = (
-    "HOST:PORT or unix:/PATH of a node, or several HOST:PORT with commas (default: a running"
+    "[quic://]HOST:PORT or unix:/PATH of a node, or several with commas (default: a running"
     f" `trioraft dev`, else {NODE})"
 )
 GROUP_HELP: Final = "the id or name of a group"

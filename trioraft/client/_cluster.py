@@ -72,9 +72,9 @@ async def connect(
     This works on Trio and on asyncio. Blocking code uses `trioraft.blocking.connect`.
 
     Args:
-        addresses: seed nodes, as ``host:port`` or ``unix:/path``. One reachable node is enough: the
-            client discovers the others through it. By default, the addresses in ``TRIORAFT_NODE``,
-            or else those of a running ``trioraft dev``.
+        addresses: seed nodes, as ``host:port``, ``quic://host:port`` or ``unix:/path``. One
+            reachable node is enough: the client discovers the others through it. By default, the
+            addresses in ``TRIORAFT_NODE``, or else those of a running ``trioraft dev``.
         cluster_id: the id that the nodes were started with; by default, ``TRIORAFT_CLUSTER``.
             Without one, any cluster matches, but nodes accept that only from their own host or
             with a certificate.

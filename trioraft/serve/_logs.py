@@ -39,6 +39,6 @@ def configure_logging(level: str, form: str, node_id: NodeId) -> None:
     handler.setFormatter(JsonFormatter(node_id) if form == "json" else text)
     # A module in `objects` may have configured logging when it was imported.
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
-    # aioquic logs each invalid packet and each close, so anyone could flood the log.
+    # aioquic logs each protocol error and each close, so anyone could flood the log.
     logging.getLogger("quic").setLevel(logging.ERROR)
     logging.captureWarnings(capture=True)

@@ -78,6 +78,8 @@ _TASKS_PER_CHECKPOINT: Final = 32
 _QUERY: Final = RequestKind.QUERY  # looking up an enum member is slow
 _PING_BODY: Final = PING[FRAME_HEADER_SIZE:]
 _PONG_BODY: Final = PONG[FRAME_HEADER_SIZE:]
+_PONG_SECONDS: Final = 1.0
+"""The interval of unrequested pongs while a large frame arrives."""
 _ALLOWANCE: Final = 64 << 10
 """Bytes that a connection may buffer in each direction even if `Buffers` is exhausted."""
 _OVERDRAFTS: Final = 2
@@ -267,6 +269,7 @@ class CallLink:
     async def _receive_large(self) -> bytes:
         """Return a frame that has begun to arrive, and count it against the shared budget."""
         buffers, counted, has_overdraft = self._buffers, 0, False
+        pong_at = trio.current_time() + _PONG_SECONDS
         with trio.CancelScope() as scope:
             try:
                 while (body := self._frames.next_frame()) is None:
@@ -278,6 +281,10 @@ class CallLink:
                     await self._fill()
                     buffers.incoming += self._frames.buffered - counted
                     counted = self._frames.buffered
+                    if trio.current_time() >= pong_at and not self._size:
+                        # The sender's pings are behind this frame, and it must not time out.
+                        self.put(PONG)
+                        pong_at = trio.current_time() + _PONG_SECONDS
                 return body
             finally:
                 buffers.incoming -= counted

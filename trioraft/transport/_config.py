@@ -153,6 +153,8 @@ def parse_address(text: str, *, low: int = 1) -> AnyAddress:
     """
     if text_of(text).startswith(_QUIC):
         return QuicAddress.parse(text.removeprefix(_QUIC), low=low)
+    if re.match(r"(udp|quic):.*:", text_of(text), re.IGNORECASE):
+        raise ConfigError(f"{text!r} is not an address; for QUIC, write quic://host:port")
     is_unix = text_of(text).startswith(_UNIX)
     return UnixAddress.parse(text) if is_unix else Address.parse(text, low=low)
 

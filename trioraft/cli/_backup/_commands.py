@@ -270,7 +270,9 @@ def _add_backup(commands: Commands) -> None:
     )
     # NB: with nargs="?", no option could stand between the two.
     for positional in (
-        parser.add_argument("address", metavar="ADDRESS", help="HOST:PORT or unix:/PATH of a node"),
+        parser.add_argument(
+            "address", metavar="ADDRESS", help="[quic://]HOST:PORT or unix:/PATH of a node"
+        ),
         parser.add_argument(
             "file", metavar="FILE", type=path_text, help="a new file, or s3://BUCKET/NAME"
         ),

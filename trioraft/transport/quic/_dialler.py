@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import errno
+import math
 import socket
 import ssl
 from contextlib import suppress
@@ -19,8 +19,10 @@ SILENCE_SECONDS: Final = 5.0
 aioquic has no stateless reset, so only the much longer ping timeout would end them otherwise.
 """
 
-_ADDRESS_IS_GONE: Final = frozenset({errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EINVAL})
-"""The errors of `send` after this host has lost the socket's local address."""
+ROUTE_SECONDS: Final = 1.0
+"""After this long without a datagram, the next send checks whether the host's address has changed.
+An IPv6 socket goes on sending from an address that is gone, without any error.
+"""
 
 
 async def connect(ip: str, port: int) -> QuicStream:
@@ -55,6 +57,7 @@ class _Dialler:
         self._quic.connect(self._target, trio.current_time())
         self.stream: Final = QuicStream(self._quic, self._send, silence_max=SILENCE_SECONDS)
         self._socket = self._open_socket()
+        self._check_route_at = trio.current_time() + ROUTE_SECONDS
 
     def _open_socket(self) -> socket.socket:
         opened = datagram_socket(socket.AF_INET6 if ":" in self._target[0] else socket.AF_INET)
@@ -77,10 +80,11 @@ class _Dialler:
 
     async def _receive(self) -> None:
         try:
-            while True:
-                # `_move` interrupts the wait.
+            while True:  # noqa: ASYNC913  # `wait_readable` is a checkpoint
+                # `_follow_route` interrupts the wait.
                 with suppress(BlockingIOError, trio.ClosedResourceError):
                     await trio.lowlevel.wait_readable(self._socket)
+                    self._check_route_at = trio.current_time() + ROUTE_SECONDS
                     for _ in range(BATCH):
                         self.stream.feed(self._socket.recv(DATAGRAM_BYTES_MAX), self._target)
                 self.stream.step()
@@ -89,17 +93,21 @@ class _Dialler:
             self.stream.fail(error)
 
     def _send(self, datagram: bytes, _target: SocketAddress) -> None:
+        if trio.current_time() >= self._check_route_at:
+            self._follow_route()
         try:
             self._socket.send(datagram)
         except ConnectionRefusedError as error:
             self.stream.fail(error)
-        except OSError as error:  # the datagram is lost, and QUIC retransmits its data
-            if error.errno in _ADDRESS_IS_GONE:
-                self._move()
+        except OSError:  # the datagram is lost, and QUIC retransmits its data
+            self._check_route_at = -math.inf
 
-    def _move(self) -> None:
-        """Continue from the host's current address, if it has a route."""
-        with suppress(OSError):
-            old, self._socket = self._socket, self._open_socket()
-            trio.lowlevel.notify_closing(old)
-            old.close()
+    def _follow_route(self) -> None:
+        """Continue from another local address, if the system would now choose that."""
+        self._check_route_at = trio.current_time() + ROUTE_SECONDS
+        with suppress(OSError):  # there is no route at the moment
+            spare = self._open_socket()
+            if spare.getsockname()[0] != self._socket.getsockname()[0]:
+                trio.lowlevel.notify_closing(self._socket)
+                spare, self._socket = self._socket, spare
+            spare.close()

@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import socket
 import sys
@@ -34,6 +35,8 @@ from .._config import QuicAddress
 from .._forking import datagram_socket
 from ._stream import BATCH, DATAGRAM_BYTES_MAX, QuicStream, SocketAddress, configuration
 
+logger = logging.getLogger("trioraft.transport")
+
 LINGERING_MAX: Final = 256
 """How many closed streams may still be delivering their data. Beyond it, the oldest is dropped."""
 
@@ -47,6 +50,7 @@ Handler: TypeAlias = Callable[[trio.abc.Stream, str], Awaitable[None]]
 """Serves and closes a stream. The second argument is the remote address."""
 
 _Ancillary: TypeAlias = list[tuple[int, int, bytes]]
+_Start: TypeAlias = Callable[[QuicStream, set[bytes], str], None]
 
 
 async def open_listeners(address: QuicAddress) -> list[QuicListener]:
@@ -135,33 +139,48 @@ class QuicListener:
                     for stream in self._read_batch(start):
                         stream.step()
 
-    def _read_batch(self, start: Callable[..., None]) -> set[QuicStream]:
+    def _read_batch(self, start: _Start) -> set[QuicStream]:
         """Pass the waiting datagrams to their streams, and return those."""
-        fed, id_bytes = set[QuicStream](), self._configuration.connection_id_length
+        fed, routes = set[QuicStream](), len(self._routes)
         for _ in range(BATCH):
             try:
                 datagram, ancillary, _, source = self._socket.recvmsg(DATAGRAM_BYTES_MAX, 64)
             except OSError:
                 break
             try:
-                header = pull_quic_header(Buffer(data=datagram), host_cid_length=id_bytes)
-            except ValueError:
+                stream = self._route(datagram, ancillary, source, start)
+            except Exception as error:  # noqa: BLE001  # no datagram may stop the node
+                logger.debug("dropped a datagram from %s: %r", source[0], error)
                 continue
-            if (stream := self._routes.get(header.destination_cid)) is not None:
+            if stream is not None:
                 stream.feed(datagram, source)
                 fed.add(stream)
-            elif (
-                header.packet_type == QuicPacketType.INITIAL
-                and header.version in self._configuration.supported_versions
-                and len(datagram) >= SMALLEST_MAX_DATAGRAM_SIZE
-            ):
-                send = partial(self._send, _any_interface(ancillary))
-                if not header.token:
-                    send(self._retry(header, source), source)
-                elif (stream := self._accept(header, source, send, start)) is not None:
-                    stream.feed(datagram, source)
-                    return fed | {stream}  # a handshake takes milliseconds, so let others run
+            if len(self._routes) > routes:
+                break  # a handshake takes milliseconds, so let others run
         return fed
+
+    def _route(
+        self, datagram: bytes, ancillary: _Ancillary, source: SocketAddress, start: _Start
+    ) -> QuicStream | None:
+        """Return the stream that a datagram is for, which may be a new one.
+
+        Raises:
+            ValueError: its header or its token is invalid.
+        """
+        id_bytes = self._configuration.connection_id_length
+        header = pull_quic_header(Buffer(data=datagram), host_cid_length=id_bytes)
+        stream = self._routes.get(header.destination_cid)
+        if (
+            stream is None
+            and header.packet_type == QuicPacketType.INITIAL
+            and header.version in self._configuration.supported_versions
+            and len(datagram) >= SMALLEST_MAX_DATAGRAM_SIZE
+        ):
+            send = partial(self._send, _any_interface(ancillary))
+            if header.token:
+                return self._accept(header, source, send, start)
+            send(self._retry(header, source), source)
+        return stream
 
     def _send(self, ancillary: _Ancillary, datagram: bytes, target: SocketAddress) -> None:
         with suppress(OSError):  # the datagram is lost, and QUIC retransmits its data
@@ -183,18 +202,14 @@ class QuicListener:
         header: QuicHeader,
         source: SocketAddress,
         send: Callable[[bytes, SocketAddress], None],
-        start: Callable[..., None],
-    ) -> QuicStream | None:
-        """Start a connection, unless the token is invalid."""
-        try:
-            first_id = self._tokens.validate_token(
-                address=source,
-                destination_cid=header.destination_cid,
-                token=header.token,
-                now=trio.current_time(),
-            )
-        except ValueError:
-            return None
+        start: _Start,
+    ) -> QuicStream:
+        first_id = self._tokens.validate_token(
+            address=source,
+            destination_cid=header.destination_cid,
+            token=header.token,
+            now=trio.current_time(),
+        )
         quic = QuicConnection(
             configuration=self._configuration,
             original_destination_connection_id=first_id,

@@ -4,7 +4,7 @@
   bytes that its application has read. aioquic's own flow control does not wait for the application,
   so it would buffer without limit behind a stalled reader.
 - Closing ends the data stream. The other side then has all data, and closes the connection. So, as
-  with TCP, what was written before a close still arrives.
+  with TCP, what was written before a close still arrives, but only while the event loop runs.
 - An exception in aioquic ends that connection only.
 """
 
@@ -39,6 +39,7 @@ DATAGRAM_BYTES_MAX: Final = 2048
 BATCH: Final = 32
 """Datagrams to read between two checkpoints."""
 
+_GRACE_SECONDS: Final = 0.5
 _COUNT: Final = struct.Struct("<Q")
 _CLIENT_STREAMS: Final = 2, 6
 _SERVER_STREAMS: Final = 3, 7
@@ -87,7 +88,7 @@ class QuicStream(trio.abc.Stream):
         (self._data_out, self._credit_out), (self._data_in, self._credit_in) = own, other
         self._inbox, self._credits = bytearray(), bytearray()
         self._written = self._transmitted = self._granted = self._read = self._reported = 0
-        self._is_connected = self._is_closed = self._is_at_end = False
+        self._is_connected = self._is_closed = self._is_at_end = self._is_overdue = False
         self._end: OSError | None = None
         self._silent_at = self._linger_until = math.inf
         self._timer = trio.CancelScope()
@@ -97,7 +98,7 @@ class QuicStream(trio.abc.Stream):
 
     def feed(self, datagram: bytes, source: SocketAddress) -> None:
         """Process a datagram."""
-        self._silent_at = math.inf
+        self._silent_at, self._is_overdue = math.inf, False
         self._guard(self._quic.receive_datagram, datagram, source, trio.current_time())
 
     def step(self) -> None:
@@ -124,6 +125,9 @@ class QuicStream(trio.abc.Stream):
                 with self._timer:
                     await trio.sleep_forever()
                 self._timer, now = trio.CancelScope(), trio.current_time()
+                if now >= self._silent_at and not self._is_overdue:
+                    # This process may have been stalled, with the response waiting in its socket.
+                    self._silent_at, self._is_overdue = now + _GRACE_SECONDS, True
                 if now >= min(self._silent_at, self._linger_until):
                     self.fail(TimeoutError("the other side does not respond"))
                 self._guard(self._quic.handle_timer, now)
@@ -152,7 +156,7 @@ class QuicStream(trio.abc.Stream):
                 self._on_event(event)
         self._transmit()
         if self._is_at_end or self._quic.is_closing():
-            self.fail(ConnectionResetError("the other side closed the connection"))
+            self.fail(ConnectionResetError("the QUIC connection was closed"))
         due = min(self._quic.get_timer() or math.inf, self._silent_at, self._linger_until)
         if due < self._timer.deadline:  # an early wakeup is cheaper than moving it both ways
             self._timer.deadline = due
@@ -180,7 +184,7 @@ class QuicStream(trio.abc.Stream):
         if (
             event.stream_id not in (self._data_in, self._credit_in)
             or len(self._inbox) > WINDOW
-            # Credit for data that is still queued here would let that queue grow without limit.
+            # Credit for data that has not left would let a few packets fill aioquic's send queue.
             or self._granted > min(self._written, self._transmitted)
         ):
             self._inbox.clear()
