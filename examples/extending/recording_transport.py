@@ -14,6 +14,7 @@ from typing import NamedTuple
 import trio
 
 from trioraft.transport import (
+    Credentials,
     Identity,
     MultiplexedTransport,
     Receiver,
@@ -89,3 +90,11 @@ class RecordingTransport(MultiplexedTransport):
     @property
     def payload_bytes_max(self) -> int:
         return self._inner.payload_bytes_max
+
+    # These are optional, but a wrapper without them takes away what the inner transport can do.
+
+    def use_tls(self, credentials: Credentials | None) -> None:
+        self._inner.use_tls(credentials)
+
+    async def open_client_stream(self, peer: int, address: str) -> trio.abc.Stream:
+        return await self._inner.open_client_stream(peer, address)

@@ -2,8 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import trio
 from recording_transport import RecordingTransport
 
+from tests.certificates import Mint
+from trioraft import MemoryStorage, MultiRaftManager, open_manager
+from trioraft.objects import Map
 from trioraft.testing import Endpoint, TransportSuite
 from trioraft.testing.transport_suite._parts import append, pair, vote
 from trioraft.transport import (
@@ -43,3 +50,28 @@ async def test_last_messages_are_remembered() -> None:
             (2, 7, "AppendEntries"),
             (2, 9, "RequestVote"),
         ]
+
+
+async def test_a_node_calls_a_group_elsewhere_over_tls(tmp_path: Path) -> None:
+    mint = Mint(tmp_path)
+    with trio.fail_after(60):
+        async with AsyncExitStack() as stack:
+
+            async def start(node_id: int) -> MultiRaftManager:
+                return await stack.enter_async_context(
+                    open_manager(
+                        node_id=node_id,
+                        cluster_id="test",
+                        storage=MemoryStorage(),
+                        transport=RecordingTransport(TcpTransport()),
+                        server=RpcServerConfig(bind_addr="127.0.0.1:0"),
+                        tls=mint.make(node_id),
+                    )
+                )
+
+            one, two = await start(1), await start(2)
+            await one.set_address(2, two.bound_addresses[0])
+            await two.set_address(1, one.bound_addresses[0])
+            await one.add_group(7, local := Map[str](), members={1})
+            await two.open(7, Map[str]).put("key", "value")
+            assert await local.get("key") == "value"
