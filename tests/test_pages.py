@@ -11,7 +11,6 @@ import ast
 import contextlib
 import doctest
 import inspect
-import math
 import re
 import shlex
 import sqlite3
@@ -288,7 +287,7 @@ async def test_sqlite(tmp_path: Path) -> None:
     options["storage"] = trioraft.WalStorage(trioraft.StorageConfig(base_dir=tmp_path / "node"))
     async with trioraft.open_manager(**options, config=config) as manager:
         with trio.fail_after(60):
-            names = {"trioraft": trioraft, "manager": manager, "tmp_path": tmp_path / "local"}
+            names = {"manager": manager, "tmp_path": tmp_path / "local"}
             names = await run("sqlite.md", names, ("{1, 2, 3}", "{1}"), seconds=60)
             assert await names["orders"].total("Ada") == 5
 
@@ -301,10 +300,6 @@ async def test_builtin_types(
         manager = managers[1]
         names = {
             "manager": manager,
-            "trio": trio,
-            "trioraft": trioraft,
-            "math": math,
-            "contextlib": contextlib,
             "command": trioraft.command,
             "token": "t",
             "user": "ada",
@@ -409,7 +404,8 @@ async def test_across_groups(autojump_clock, capsys):
     printed = re.findall(r"print\(.*\)  # (.*)", PAGES[page].read_text())
     assert len(printed) == 3
     assert capsys.readouterr().out.splitlines() == printed
-    await names["test_an_unpaid_order_expires"]()
+    # pytest-trio runs an unmarked test only if it takes a Trio fixture.
+    await names["test_an_unpaid_order_expires"](raft_cluster=raft_cluster)
 
 
 async def test_deployment() -> None:

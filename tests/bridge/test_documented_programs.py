@@ -41,8 +41,8 @@ def test_programs_run_as_printed(
     number: int, address: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     program = PROGRAMS[number]
-    is_client = "10.0.0.1:5001" in program
-    program = program.replace("10.0.0.1:5001", address)
+    is_client = '["127.0.0.1:5001"]' in program
+    program = program.replace('["127.0.0.1:5001"]', repr([address]))
     program = program.replace('bind_addr="127.0.0.1:5001"', 'bind_addr="127.0.0.1:0"')
     program = program.replace("127.0.0.1:8001", "127.0.0.1:0")
     program = program.replace('"raft-data"', repr(str(tmp_path / "raft-data")))
