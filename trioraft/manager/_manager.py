@@ -92,6 +92,7 @@ class MultiRaftManager(ManagerBase, Transactor):
 
     @property
     def node_id(self) -> NodeId:
+        """This node's id."""
         return self.identity.node_id
 
     @property
@@ -111,6 +112,7 @@ class MultiRaftManager(ManagerBase, Transactor):
 
     @property
     def counters(self) -> Counters:
+        """This node's counters since it started."""
         return self._parts.node.counters
 
     def get_group(self, group_id: GroupId) -> RaftGroup:
