@@ -76,7 +76,9 @@ def test_the_embedded_nodes_of_the_quickstart(terminal):
 
 def test_the_first_screen_has_the_test_command_of_ci():
     assert "nox -s tests" in "\n".join(README.splitlines()[:24])
-    assert '"${nox[@]}" -s tests\n' in (ROOT / ".ci" / "run").read_text()
+    # CI runs the same session, and adds a sample of the slow tests.
+    script = (ROOT / ".ci" / "run").read_text()
+    assert re.search(r'"\$\{nox\[@\]\}" -s tests --no-install -- --sample=\d+\n', script)
 
 
 def nox_sessions() -> set[str]:
