@@ -133,7 +133,7 @@ def running_dev_cluster() -> DevCluster | None:
 def _parse(data: bytes) -> DevCluster | None:
     try:
         document = json.loads(data)
-    except ValueError:  # not written yet
+    except (ValueError, RecursionError):  # not written yet, or corrupt
         return None
     match document:
         case {"cluster_id": str(cluster_id), "addresses": [_, *_] as addresses, "pid": int(pid)}:

@@ -15,7 +15,7 @@ from .._types import GroupId
 from ..client import check_target, identify
 from ..replicated import Replicated
 from ._arguments import timeout
-from ._connect import open_cluster
+from ._connect import is_number, open_cluster
 from ._output import EXIT_UNKNOWN, EXIT_UNUSABLE, CommandError
 from ._parsing import Commands, Run, add_online
 
@@ -95,7 +95,7 @@ async def open_object(
 def _parse_group(group: str) -> GroupId | str:
     """A number is an id, unless it is written as ``name:7``."""
     number = group.removeprefix("id:")
-    if number.isascii() and number.isdecimal():
+    if is_number(number):
         return int(number)
     name = group.removeprefix("name:")
     return name if name.isdecimal() else group

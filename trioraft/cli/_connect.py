@@ -167,6 +167,11 @@ async def open_nodes(options: Namespace) -> AsyncIterator[Nodes]:
         yield Nodes(options, stack, first, await first.call("nodes"))
 
 
+def is_number(text: str) -> bool:
+    """Whether `text` consists of ASCII digits, and few enough for `int` to accept them."""
+    return text.isascii() and text.isdecimal() and len(text) <= 640
+
+
 async def find_group(cluster: Nodes, name: str) -> FoundGroup:
     """Resolve a group id or name.
 
@@ -175,7 +180,7 @@ async def find_group(cluster: Nodes, name: str) -> FoundGroup:
         ConfigError: a number is the id of one group and the name of another.
     """
     first, number = cluster.first, name.removeprefix("id:")
-    if not (number.isascii() and number.isdecimal()):
+    if not is_number(number):
         return await _look_up(first, name)
     placed = None
     if number == name:

@@ -58,7 +58,7 @@ class PemFile:
         self._data = self._saved = read(path, advice)
         try:
             found = self.certificates
-        except ValueError:
+        except (ValueError, x509.InvalidVersion):
             found = []
         if not found:
             raise ConfigError(f"{path} has no certificate in PEM format, or a corrupt one")

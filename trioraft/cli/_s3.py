@@ -167,10 +167,18 @@ def find_endpoint(environ: Mapping[str, str]) -> str | None:
         ConfigError: it is malformed. The message omits it, because it may include a password.
     """
     for name in filter(environ.get, _ENDPOINTS):
-        if not re.fullmatch(r"https?://[\w.\[\]:-]+(/[\w./-]*)?", environ[name], re.ASCII):
+        if not _is_endpoint(environ[name]):
             raise ConfigError(f"{name} must be like https://HOST:PORT, without a user or password")
         return environ[name]
     return None
+
+
+def _is_endpoint(url: str) -> bool:
+    try:
+        urlsplit(url)  # checks the brackets of an IPv6 address
+    except ValueError:
+        return False
+    return bool(re.fullmatch(r"https?://[\w.\[\]:-]+(/[\w./-]*)?", url, re.ASCII))
 
 
 class _Object:

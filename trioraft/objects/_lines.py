@@ -105,6 +105,8 @@ def check_chores(chores: Any) -> None:
 
 def check_keys(keys: Any) -> None:
     """Raise `ConfigError` unless this is a list of holder keys."""
+    if type(keys) is not list:
+        raise ConfigError("keys must be a list of holder keys")
     for key in keys:
         check_holder_key(key)
 

@@ -213,7 +213,7 @@ def copy_result(value: Any, body: Body) -> Any:
 def _open_typed(packed: Any, body: Body) -> Any:
     try:
         return unpack_typed(packed, body.annotations.converter(RESULT), "result", purpose="result")
-    except (MismatchError, WireError) as error:
+    except (MismatchError, WireError, TypeError, ValueError) as error:
         raise ResultError(
             f"{body.name}() was executed, but the code of this program cannot read its result:"
             f" {error}"
@@ -332,22 +332,31 @@ def open_answer(
     """
     if not isinstance(answer, bytes):
         return answer.value
-    if answer.startswith(_RESULT_HEAD):  # the decoder is much slower for a list
-        return unpack(decode_value(answer[len(_RESULT_HEAD) :]))
-    match decode_value(answer):
-        case [_Kind.RESULT, value]:
-            return unpack(value)
-        case [_Kind.TYPED, value, _]:
-            return to_plain_form(value) if body is None else _open_typed(value, body)
-        case [_Kind.ERROR, name, args, attributes]:
-            raise _rebuild(declared, name, unpack(args), unpack(attributes), method)
-        case [_Kind.UNFIT, text]:
-            raise ResultError(f"{text}; the method was still executed")
-        case [_Kind.UNKNOWN, text]:
-            raise VersionError(text)
-        case [_Kind.FAILED, name, text, index]:
-            raise CommandFailedError(method, name, text, group_id=group_id, index=index)
-    raise ResultError(f"{method}() was executed, but its result has an unknown format")
+    error: Exception | None = None
+    try:
+        if answer.startswith(_RESULT_HEAD):  # the decoder is much slower for a list
+            return unpack(decode_value(answer[len(_RESULT_HEAD) :]))
+        match decode_value(answer):
+            case [_Kind.RESULT, value]:
+                return unpack(value)
+            case [_Kind.TYPED, value, _]:
+                return to_plain_form(value) if body is None else _open_typed(value, body)
+            case [_Kind.ERROR, name, args, attributes]:
+                error = _rebuild(declared, name, unpack(args), unpack(attributes), method)
+            case [_Kind.UNFIT, text]:
+                error = ResultError(f"{text}; the method was still executed")
+            case [_Kind.UNKNOWN, text]:
+                error = VersionError(text)
+            case [_Kind.FAILED, name, text, index]:
+                error = CommandFailedError(method, name, text, group_id=group_id, index=index)
+    except (TypeError, ValueError) as cause:  # the caller would take it for the method's error
+        raise ResultError(f"{method}() was executed, but its result is malformed") from cause
+    if error is None:
+        raise ResultError(f"{method}() was executed, but its result has an unknown format")
+    try:
+        raise error
+    finally:
+        del error  # avoid a reference cycle through the traceback
 
 
 def _rebuild(

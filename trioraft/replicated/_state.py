@@ -19,7 +19,7 @@ from hashlib import blake2b
 from itertools import chain, islice
 from typing import Any, Final, TypeAlias
 
-from .._errors import VersionError, WireError
+from .._errors import VersionError, WireError, explain
 from .._machine import StateMachine
 from ..group import GilYielder
 from ..wire import SNAPSHOT_RECORD_BYTES_MAX, EncodedRecord, decode_value, encode_value
@@ -407,6 +407,14 @@ def from_records(records: Iterator[Any], kind: type | None = None) -> dict[str, 
         WireError: the records are malformed.
         VersionError: see `unpack_attributes`.
     """
+    try:
+        return unpack_attributes(_collect(records), kind)
+    except (TypeError, ValueError) as error:  # such as a list as a key
+        raise WireError(f"the state in a snapshot is malformed: {explain(error)}") from error
+
+
+def _collect(records: Iterator[Any]) -> dict[str, Any]:
+    """Return the packed attributes in records."""
     packed: dict[str, Any] = {}
     for record in _join_parts(records):
         match record:
@@ -430,7 +438,7 @@ def from_records(records: Iterator[Any], kind: type | None = None) -> dict[str, 
                 packed[name].extend(items)
             case _:
                 raise WireError("a snapshot record is not an attribute of a replicated object")
-    return unpack_attributes(packed, kind)
+    return packed
 
 
 def _join_parts(records: Iterator[Any]) -> Iterator[Any]:

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeAlias, get_args
 
 import attrs
 
-from .._errors import ConfigError, checked_node, repr_of
+from .._errors import ConfigError, checked_node, repr_of, text_of
 from .._types import NodeId
 from ..manager import Right, Rights
 
@@ -74,7 +74,7 @@ def _wrong(wanted: str, value: object) -> BadValueError:
 
 def _word(value: object) -> str:
     """Return a scalar as lower-case text, and anything else as text that no parser accepts."""
-    return str(value).strip().lower() if isinstance(value, str | int | float) else "?"
+    return text_of(value).strip().lower() if isinstance(value, str | int | float) else "?"
 
 
 def text(value: object) -> str:

@@ -421,7 +421,7 @@ class SessionTable:
                     table._sessions.setdefault(session_id, session).answers.update(answers)
                     table._count += len(answers)
                     table._bytes += sum(map(_size, answers.values()))
-        except (StopIteration, AttributeError, IndexError, TypeError, ValueError) as error:
+        except (StopIteration, AttributeError, LookupError, TypeError, ValueError) as error:
             raise SnapshotError(
                 f"a snapshot that does not begin with a table of sessions: {error}"
             ) from error

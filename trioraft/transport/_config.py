@@ -204,6 +204,8 @@ def _endpoints(text: str) -> list[object]:
 
 
 def _split(text: str, forms: str) -> tuple[str, str]:
+    if "\0" in text:
+        raise ConfigError(f"{text!r} has a NUL character; {forms}")
     if text.startswith("["):
         host, bracket, rest = text[1:].partition("]")
         if not bracket or not rest.startswith(":"):

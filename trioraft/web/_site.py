@@ -129,8 +129,15 @@ def check_site(token: Any, pages: Mapping[NodeId, Any]) -> None:
             " one with secrets.token_urlsafe()"
         )
     for url in pages.values():
-        if not isinstance(url, str) or urlsplit(url).scheme not in ("http", "https"):
+        if not isinstance(url, str) or not _is_web_url(url):
             raise ConfigError(f"a node's page must be a URL (https://...), not {repr_of(url)}")
+
+
+def _is_web_url(url: str) -> bool:
+    try:
+        return urlsplit(url).scheme in ("http", "https")
+    except ValueError:  # such as an IPv6 address without its closing bracket
+        return False
 
 
 class Site:

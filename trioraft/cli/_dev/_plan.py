@@ -105,7 +105,7 @@ def _identity(directory: Path, nodes: int | None) -> tuple[str, int]:
         return f"dev-{secrets.token_hex(3)}", nodes or NODES_DEFAULT
     except OSError as error:
         raise _unusable(directory, error.strerror) from None
-    except ValueError:
+    except (ValueError, RecursionError):
         document = None
     match document:
         case {"cluster_id": str(cluster_id), "nodes": int(count)} if 1 <= count <= NODES_MAX:

@@ -16,7 +16,7 @@ from ..._errors import (
 from ..._types import GroupId
 from ...group import driver_of
 from ...replicated import Replicated, encode_library_error
-from ...replicated.exchange import MessageFailure, check_exchange
+from ...replicated.exchange import MessageFailure, check_exchange, size_of
 from ...sessions import Waiter
 from ...wire import decode_value, encode_value
 from ..placement._directory import DIRECTORY
@@ -109,7 +109,10 @@ def _is_message(message: Any) -> bool:
 def _is_deferred(call: bytes) -> bool:
     match decode_value(call):
         case [str(), list(), dict()]:
-            return True
+            # NB: replicas compute the size of an error handler, and would stop if that failed.
+            with suppress(LookupError, TypeError, ValueError):
+                size_of(call)
+                return True
     return False
 
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import struct
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from itertools import chain
 
+from ..._errors import WireError, explain
 from ..._machine import ApplyContext
 from ..._types import GroupId
 from ...core import Entry, EntryKind
@@ -30,6 +33,20 @@ def replay_directory(snapshot: bytes, entries: Iterable[Entry]) -> Directory:
     Raises:
         SnapshotBytesError, RaftError: the data is corrupt, or from a newer release.
     """
+    with reading_directory():
+        return _replay(snapshot, entries)
+
+
+@contextmanager
+def reading_directory() -> Iterator[None]:
+    """Turn the errors that a malformed state or entry causes into `WireError`."""
+    try:
+        yield
+    except (AttributeError, LookupError, TypeError, ValueError, struct.error) as error:
+        raise WireError(f"its state or an entry is malformed: {explain(error)}") from error
+
+
+def _replay(snapshot: bytes, entries: Iterable[Entry]) -> Directory:
     directory, sessions = Directory(), SessionTable(Directory.declared_errors)
     records = SnapshotDecoder(len(snapshot)).feed(snapshot)
     if (first := next(records, None)) is not None:

@@ -19,7 +19,7 @@ from ...replicated import Call
 from ...sessions import SessionTable
 from ...wire import SnapshotEncoder
 from ._directory import DIRECTORY, Directory
-from ._replay import replay_directory
+from ._replay import reading_directory, replay_directory
 
 
 class DirectoryCopy:
@@ -31,10 +31,11 @@ class DirectoryCopy:
 
     def __init__(self, snapshot: bytes, entries: Iterable[Entry] = ()) -> None:
         self._old: Final = replay_directory(snapshot, entries)
-        self.groups: Final[dict[GroupId, PlacedGroup]] = {
-            group_id: self._old.describe(group_id) for group_id in sorted(self._old.groups)
-        }
-        self.nodes: Final = frozenset(self._old.nodes)
+        with reading_directory():
+            self.groups: Final[dict[GroupId, PlacedGroup]] = {
+                group_id: self._old.describe(group_id) for group_id in sorted(self._old.groups)
+            }
+            self.nodes: Final = frozenset(self._old.nodes)
 
     def has_begun(self, group_id: GroupId) -> bool:
         """Return whether the creation of a group has finished."""

@@ -30,6 +30,7 @@ from ._deferred import (
     MessageFailure as MessageFailure,
     defer as defer,
     resolve as resolve,
+    size_of as size_of,
 )
 from ._entries import answer_query as answer_query, apply_entry as apply_entry
 from ._exchange import Exchange as Exchange

@@ -24,7 +24,7 @@ from contextlib import contextmanager
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final
 
-from ..._errors import BusyError
+from ..._errors import BusyError, WireError, repr_of
 from ..._machine import ApplyContext
 from ..._types import GroupId, Index
 from ...wire import decode_value, encode_value
@@ -334,6 +334,8 @@ class Exchange:
         holders = dict(self._holders())
         for name, value in from_records(takewhile(bool, records)).items():
             prefix, _, attribute = name.rpartition(".")
+            if f"{prefix}." not in holders:
+                raise WireError(f"the snapshot has unknown state of the library: {repr_of(name)}")
             setattr(holders[f"{prefix}."], attribute, value)
 
 
