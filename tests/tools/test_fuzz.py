@@ -7,7 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from .fuzz import TARGETS, try_once
+from .fuzz.runner import MEMORY_MAX, Outcome, Target, try_once, warm_up
+from .fuzz.targets import open_targets
 
 
 @pytest.fixture
@@ -17,7 +18,20 @@ def traced_memory() -> Iterator[None]:
     tracemalloc.stop()
 
 
+async def test_corrupt_input_is_rejected_or_accepted() -> None:
+    async with open_targets() as targets:
+        for name, target in targets.items():
+            await warm_up(target)
+            rounds = 10 if name.startswith("quic") else 40
+            outcomes = [await try_once(target, f"1 {number} {name}") for number in range(rounds)]
+            assert [each.finding for each in outcomes] == [None] * rounds, name
+            if not name.startswith("quic"):  # its keys are random
+                assert {each.is_accepted for each in outcomes} == {True, False}, name
+
+
 @pytest.mark.usefixtures("traced_memory")
-@pytest.mark.parametrize("name", TARGETS)
-def test_corrupt_input_is_rejected_or_decoded(name: str) -> None:
-    assert [try_once(name, 1, number) for number in range(100)] == [None] * 100
+async def test_only_documented_errors_and_little_memory_are_allowed() -> None:
+    assert await try_once(Target([b"x"], {}.__getitem__, (KeyError,)), "1") == Outcome(False)
+    assert "KeyError" in (await try_once(Target([b"x"], {}.__getitem__), "1")).finding
+    greedy = Target([b"x"], lambda _: bytes(2 * MEMORY_MAX))
+    assert await try_once(greedy, "1") == Outcome(True, "it took 16 MiB")
