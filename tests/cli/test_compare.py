@@ -177,6 +177,21 @@ def test_a_term_that_nobody_can_have_won(make: Make, tmp_path: Path) -> None:
     assert contradictions(tmp_path, 1, 2) == []
 
 
+def test_a_replica_that_joined_does_not_know_the_first_voters(make: Make, tmp_path: Path) -> None:
+    make(1, (1, 3), begun_with=Configuration(()))
+    make(2, (1, 3))
+    make(3, (1, 3))
+    assert contradictions(tmp_path) == []
+
+
+def test_a_replica_that_joined_hides_no_impossible_term(make: Make, tmp_path: Path) -> None:
+    make(1, (1, 3), begun_with=Configuration(()))
+    make(2, (1, 3), vote=None)
+    make(3, (1, 3), vote=None)
+    (found,) = fsck(tmp_path).document["cluster"]["findings"]
+    assert found["text"].startswith("one vote per term: node 2 has entries of term 1")
+
+
 def test_a_group_that_was_bootstrapped_twice(make: Make, tmp_path: Path) -> None:
     make(1, (1, 5), commit=5, begun_with=Configuration.bootstrap({1}))
     make(2, (1, 2), (2, 2), commit=4)

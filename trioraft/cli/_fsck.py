@@ -300,7 +300,8 @@ def _impossible_leaders(replicas: Replicas) -> Iterator[Contradiction]:
     for node_id, group in sorted(replicas.items()):
         for first, term in group.found.durable.outline.runs:
             configuration = group.configuration_at(first - 1)
-            if term in seen or configuration is None:
+            # A replica that joined knows no voters before the first configuration entry of its log.
+            if term in seen or configuration is None or not configuration.voters:
                 continue
             seen.add(term)
             votes = _votes(configuration, term, replicas)
