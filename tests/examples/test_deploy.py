@@ -188,7 +188,8 @@ def test_the_unit_passes_the_check(unit_arguments):
 
 def test_the_manual_shows_the_configuration_of_the_unit():
     manual = (ROOT / "docs" / "deployment.md").read_text()
-    (shown,) = re.findall(r"```toml\n(.*?)```", manual, re.DOTALL)
+    section = manual.partition("\n## Running a node\n")[2].partition("\n## ")[0]
+    (shown,) = re.findall(r"```toml\n(.*?)```", section, re.DOTALL)
     assert tomllib.loads(shown) == tomllib.loads((DEPLOY / "node.toml").read_text())
 
 
