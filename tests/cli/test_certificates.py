@@ -113,7 +113,7 @@ def test_the_documented_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     manual = Path(__file__).parents[2] / "docs" / "deployment.md"
     monkeypatch.chdir(tmp_path)
     commands = re.findall("^(trioraft|cat) (.+)$", manual.read_text(), re.MULTILINE)
-    assert len(commands) == 10
+    assert len(commands) == 12
     for program, arguments in commands:
         if program == "cat":
             subprocess.run(f"cat {arguments}", shell=True, check=True, timeout=30)
