@@ -18,6 +18,8 @@ from .targets import open_targets
 
 SHOWN_MAX: Final = 5
 """A target stops after this many findings."""
+TRACED_EVERY: Final = 5
+"""Memory is checked in one of this many rounds, because tracing makes a round much slower."""
 
 
 async def fuzz(targets: dict[str, Target], arguments: argparse.Namespace) -> int:
@@ -28,7 +30,10 @@ async def fuzz(targets: dict[str, Target], arguments: argparse.Namespace) -> int
     while spent and time.monotonic() < end:
         name, begun = min(spent, key=spent.__getitem__), time.process_time()
         number = rounds[name] if arguments.round is None else arguments.round
+        if number % TRACED_EVERY == 0:
+            tracemalloc.start()
         is_accepted, finding = await try_once(targets[name], f"{arguments.seed} {number} {name}")
+        tracemalloc.stop()
         spent[name] += time.process_time() - begun
         rounds[name] += 1
         accepted[name] += is_accepted
@@ -63,7 +68,6 @@ async def main() -> int:
         targets = {name: known[name] for name in arguments.target or known}
         for target in targets.values():
             await warm_up(target)
-        tracemalloc.start()
         return int(await fuzz(targets, arguments) > 0)
 
 
