@@ -6,9 +6,8 @@ import asyncio
 import itertools
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
 from functools import partial
 from types import ModuleType
 from typing import Any
@@ -19,6 +18,7 @@ import trioraft
 import trioraft.blocking
 
 from . import shop_v1, shop_v2
+from .blocking import AsyncProxy, run_to_end
 from .kinds import kind_of, open_object
 from .ledger import Account
 
@@ -103,15 +103,15 @@ class Load:
         workers = self._enroll("blocking")
 
         async def sleep(seconds: float) -> None:
-            time.sleep(seconds)  # noqa: ASYNC251  # `_finish` has no event loop
+            time.sleep(seconds)  # noqa: ASYNC251  # `run_to_end` has no event loop
 
         def main() -> None:
             with trioraft.blocking.connect(**options) as cluster, ThreadPoolExecutor(16) as pool:
 
-                def open_(name: str) -> _Awaitable:
-                    return _Awaitable(open_object(cluster, name, shop_v1))
+                def open_(name: str) -> AsyncProxy:
+                    return AsyncProxy(open_object(cluster, name, shop_v1))
 
-                [*pool.map(lambda worker: _finish(self._work(worker, open_, sleep)), workers)]
+                [*pool.map(lambda worker: run_to_end(self._work(worker, open_, sleep)), workers)]
 
         await self._in_thread(main)
 
@@ -120,33 +120,3 @@ class Load:
             await trio.to_thread.run_sync(main, abandon_on_cancel=True)
         finally:
             self.is_stopping = True
-
-
-class _Awaitable:
-    """Gives a blocking proxy the asynchronous syntax, so that all clients share one workload."""
-
-    def __init__(self, proxy: Any) -> None:
-        self._proxy = proxy
-
-    def __getattr__(self, name: str) -> Any:
-        method = getattr(self._proxy, name)
-
-        async def call(*args: Any, **kwargs: Any) -> Any:
-            result = method(*args, **kwargs)
-            return _Awaitable(result) if name == "open_sharded_map" else result
-
-        @asynccontextmanager
-        async def enter(*args: Any, **kwargs: Any) -> Any:
-            with method(*args, **kwargs) as value:
-                yield value
-
-        return enter if name in {"hold", "lead"} else call
-
-
-def _finish(coroutine: Coroutine[Any, Any, None]) -> None:
-    """Run a coroutine that never suspends."""
-    try:
-        coroutine.send(None)
-    except StopIteration:
-        return
-    raise RuntimeError("a blocking client awaited something")
