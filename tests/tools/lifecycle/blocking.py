@@ -25,7 +25,8 @@ class AsyncProxy:
             with method(*args, **kwargs) as value:
                 yield value
 
-        return enter if name in {"hold", "lead"} else call
+        call.__wrapped__ = method  # for `trioraft.step`
+        return enter if name in {"hold", "lead", "work"} else call
 
 
 def run_to_end(coroutine: Coroutine[Any, Any, None]) -> None:

@@ -29,7 +29,7 @@ from tests.tools.mutants import MUTANTS, copy_project
 from trioraft.testing import PropertyViolation
 from trioraft.testing._timeline import Record, render
 
-from .bank import Bank
+from .application import EXPECTED, Application
 from .registers import Run
 
 FOUND = 3
@@ -78,21 +78,25 @@ def torture_registers(arguments: argparse.Namespace, seconds: float) -> int:
     return 0 if answers else 1
 
 
-def torture_bank(arguments: argparse.Namespace, seconds: float) -> int:
-    print(f"the bank, seed {arguments.seed}", flush=True)
+def torture_application(arguments: argparse.Namespace, seconds: float) -> int:
+    print(f"the application, seed {arguments.seed}", flush=True)
     with tempfile.TemporaryDirectory(prefix="torture-") as folder:
+        run = Application(seconds, arguments.seed, Path(folder), has_faults=not arguments.no_faults)
         try:
-            totals = trio.run(Bank(seconds, arguments.seed, Path(folder)).run)
+            totals = trio.run(run.run)
         except* PropertyViolation:
             traceback.print_exc(-2)
             status = FOUND
         else:
             print(*(f"{count:9} {name}" for name, count in sorted(totals.items())), sep="\n")
-            status = 0 if totals["transactions that succeeded"] else 1
+            absent = [name for name in EXPECTED if not totals[name]]
+            if absent:
+                print("The run was too short or too slow to have any", ", ".join(absent))
+            status = int(bool(absent))
     return status
 
 
-WORKLOADS = {"registers": torture_registers, "bank": torture_bank}
+WORKLOADS = {"registers": torture_registers, "application": torture_application}
 
 
 def main() -> int:
@@ -100,6 +104,7 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=20, help="total duration")
     parser.add_argument("--only", choices=WORKLOADS, help="default: both, half of the time each")
     parser.add_argument("--nodes", type=int, action="append", help="for registers; default: 3, 5")
+    parser.add_argument("--no-faults", action="store_true", help="for the application")
     parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(10**6))
     parser.add_argument("--page", type=Path, default=Path("torture.html"), help="the timeline file")
     parser.add_argument(

@@ -1,32 +1,29 @@
-"""A cluster of ``trioraft serve`` processes behind proxies, for the bank."""
+"""A cluster of ``trioraft serve`` processes behind proxies, for `application`."""
 
 from __future__ import annotations
 
 import os
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Final
 
 import trio
 
-import trioraft
 from examples.launcher.ports import free_ports
 from tests.tools.lifecycle.in_process import Outcome
 from tests.tools.models.world import require
-from tests.tools.transactions.account import Account
 
 from .proxy import Proxies
 
 _TRIORAFT: Final = (sys.executable, "-m", "trioraft")
-_CONFIG: Final = f"""\
-data_dir = "data-{{node_id}}"
-objects = ["{Account.__module__}:{Account.__name__}"]
+_CONFIG: Final = """\
+data_dir = "data-{node_id}"
 
 [group]
-snapshot_entries = 2000
+snapshot_entries = 500
 keep_entries = 100
 """
 
@@ -57,9 +54,9 @@ class Servers:
         self.proxies: Final = Proxies()
         self.processes: Final[dict[int, trio.Process]] = {}
 
-    def connect(self) -> Any:
-        addresses = self.proxies.addresses.values()
-        return trioraft.connect(addresses, cluster_id=self.folder.name, wait=60, patience=120)
+    def client_options(self) -> dict[str, Any]:
+        addresses = [*self.proxies.addresses.values()]
+        return {"addresses": addresses, "cluster_id": self.folder.name, "wait": 60, "patience": 120}
 
     async def start(self, node_id: int) -> None:
         await self._nursery.start(self._serve, node_id)
@@ -98,10 +95,13 @@ class Servers:
 
 
 @asynccontextmanager
-async def open_servers(folder: Path, node_ids: Sequence[int]) -> AsyncIterator[Servers]:
+async def open_servers(
+    folder: Path, node_ids: Sequence[int], classes: Iterable[type]
+) -> AsyncIterator[Servers]:
     """Run nodes for the duration of the block. None may exit, or log a traceback."""
     await trio.Path(folder).mkdir(exist_ok=True)
-    await trio.Path(folder, "node.toml").write_text(_CONFIG)
+    objects = sorted(f"{each.__module__}:{each.__name__}" for each in classes)
+    await trio.Path(folder, "node.toml").write_text(f"objects = {objects}\n{_CONFIG}")
     async with trio.open_nursery() as nursery:
         servers = Servers(folder, node_ids, nursery)
         for node_id, port in servers.ports.items():

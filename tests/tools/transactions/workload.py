@@ -20,7 +20,7 @@ NOWHERE: Final = "nowhere"
 """The name of a group that does not exist."""
 QUERIES: Final = frozenset({"audit", "read", "read_nearby"})
 
-_NO_EFFECT: Final = (
+NO_EFFECT: Final = (
     trioraft.TransactionAbortedError,
     trioraft.BusyError,
     trioraft.NotLeaderError,
@@ -111,7 +111,7 @@ class Workload:
             return call
         except RefusedError as error:
             call.outcome, call.result = "refused", error.args
-        except _NO_EFFECT as error:
+        except NO_EFFECT as error:
             call.outcome, call.result = "no effect", error
         else:
             call.outcome, call.result = "done", [*results]
