@@ -261,7 +261,8 @@ def lifecycle(session: nox.Session) -> None:
 @nox.session
 def torture(session: nox.Session) -> None:
     """Inject faults into real nodes, and check every result: ``nox -s torture -- --minutes 20``.
-    Half of the time is for registers, which writes ``torture.html``, and half for the bank.
+    Half of the time is for registers, which writes ``torture.html``, and half for an
+    application on ``trioraft serve`` nodes.
     """
     install(session, "test")
     session.run("python", "-m", "tests.tools.torture", *session.posargs, **GRACEFUL_STOP)

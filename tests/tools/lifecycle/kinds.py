@@ -46,7 +46,7 @@ async def write_map(prices, key):
 
 
 async def read_map(prices):
-    rows = await _scan(prices)
+    rows = await scan_all(prices)
     require(all(value == Payment(key, PRICE) for key, value, _ in rows), "a value has changed")
     return [(key, version) for key, _, version in rows]
 
@@ -69,7 +69,7 @@ async def write_set(keys, key):
     return Write(key)
 
 
-async def _scan(collection):
+async def scan_all(collection):
     found, after = [], ""
     while after is not None:
         page, after = await collection.scan(after=after)
@@ -138,7 +138,7 @@ KINDS: Final = {
     "till": Kind(lambda shop: shop.Till, write_till, read_till),
     "map": Kind(lambda _: Map[Payment], write_map, read_map, is_fenced=True),
     "counter": Kind(lambda _: Counter, write_counter, read_counter),
-    "set": Kind(lambda _: Set, write_set, _scan),
+    "set": Kind(lambda _: Set, write_set, scan_all),
     "queue": Kind(lambda _: Queue, write_queue, read_queue, is_fenced=True),
     "lock": Kind(lambda _: Lock, write_lock, read_lock, is_fenced=True),
     "semaphore": Kind(lambda shop: shop.Seats, write_lock, read_lock, is_fenced=True),

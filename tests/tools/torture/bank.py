@@ -51,14 +51,15 @@ class Bank(Workload):
             journals = await _come_to_rest(client.cluster, self)
             return self.totals() + check_history(self.calls, journals)
         journals = await _come_to_rest(client.cluster, Workload(NAMES))
-        return check_history([_as_of(call, backup.began) for call in self.calls], journals)
+        return check_history([_as_of(call, backup) for call in self.calls], journals)
 
 
-def _as_of(call: Call, event: float) -> Call:
-    """A backup may or may not contain a call that had not ended when the backup began."""
-    if call.ended < event or call.outcome == "no effect":
+def _as_of(call: Call, backup: Backup) -> Call:
+    """Like `clients.as_of`, but later calls stay, because the checks find calls by position."""
+    if call.ended < backup.began:
         return call
-    return attrs.evolve(call, outcome="unknown", ended=math.inf, result=None)
+    outcome = "unknown" if call.began < backup.ended else "no effect"
+    return attrs.evolve(call, outcome=outcome, ended=math.inf, result=None)
 
 
 async def _come_to_rest(cluster: trioraft.Cluster, workload: Workload) -> Journals:

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import attrs
 
+from tests.tools.lifecycle.kinds import scan_all
 from tests.tools.models.world import require
 from trioraft.objects import Map
 
@@ -102,14 +103,16 @@ class Maps:
         return f"{prefix}/{len(self._history) // CALLS_PER_KEY}"
 
     async def check(self, client: Client, backup: Backup | None) -> Counter[str]:
-        contents = []
-        for name in NAMES:
-            found, after = {}, ""
-            while after is not None:
-                page, after = await client.open(name, Map[Price]).scan(after=after)
-                found |= {key: number_of(price) for key, price, _ in page}
-            contents.append(found)
+        # A restored transaction may commit between the scans of the two maps.
+        earlier = None
+        while (contents := [await _scan(client, name) for name in NAMES]) != earlier:
+            earlier = contents
         return check_maps(as_of(self._history, backup), contents, now())
+
+
+async def _scan(client: Client, name: str) -> dict[str, int | None]:
+    rows = await scan_all(client.open(name, Map[Price]))
+    return {key: number_of(price) for key, price, _ in rows}
 
 
 def check_maps(

@@ -29,6 +29,8 @@ DESK: Final = "desk"
 LEASE: Final = 3.0
 ATTEMPTS: Final = 5
 """The default of `Queue`."""
+IDLE_SECONDS_MAX: Final = 60
+"""How long the check waits for missing jobs to arrive in an empty queue."""
 
 
 class Route(enum.Enum):
@@ -135,7 +137,8 @@ class Queues:
             while page := await queue.dead_letters(dead[-1][0] if dead else ""):
                 dead += page
             letters, noted = [letter[:2] for letter in dead], await desk.noted()
-            if idle_seconds == 60 or not _missing(puts, deliveries, letters, noted, excused):
+            missing = _missing(puts, deliveries, letters, noted, excused)
+            if not missing or idle_seconds == IDLE_SECONDS_MAX:
                 return check_jobs(puts, deliveries, letters, noted, excused)
             idle_seconds += 1
             await client.sleep(1)
@@ -157,8 +160,12 @@ async def _run_job(
 
 def deliveries_before(deliveries: Sequence[Delivery], event: float) -> list[Delivery]:
     """Return what the workers knew at an event."""
+
+    def known(time: float) -> float:
+        return time if time < event else math.inf
+
     return [
-        each if each.acknowledged < event else attrs.evolve(each, acknowledged=math.inf)
+        attrs.evolve(each, finished=known(each.finished), acknowledged=known(each.acknowledged))
         for each in deliveries
         if each.began < event
     ]

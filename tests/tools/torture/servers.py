@@ -23,8 +23,8 @@ _CONFIG: Final = """\
 data_dir = "data-{node_id}"
 
 [group]
-snapshot_entries = 500
-keep_entries = 100
+snapshot_entries = 200
+keep_entries = 50
 """
 
 

@@ -155,6 +155,8 @@ def test_a_restored_queue_repeats_only_jobs_that_were_not_done_before_its_backup
     check_jobs(**JOBS | {"deliveries": [*deliveries_before([FINISHED], 4.5), again]})
     with rejects("done is final"):
         check_jobs(**JOBS | {"deliveries": [*deliveries_before([FINISHED], 5.5), again]})
+    with rejects("at least once"):
+        check_jobs(**JOBS | {"deliveries": deliveries_before([FINISHED], 3.5)})
 
 
 # --- the database ---------------------------------------------------------------------------------
