@@ -48,6 +48,10 @@ class Faults:
             await trio.sleep(self._rng.uniform(0, 3))
             for node_id in victims:
                 await servers.start(node_id)
+            # Without this wait, a slow host would have no majority for most of the run.
+            if self._rng.random() < 0.8:
+                for node_id in nodes:
+                    await servers.wait_listening(node_id)
 
     async def _inject_partitions(self) -> None:
         servers, nodes = self._servers, [*self._servers.ports]

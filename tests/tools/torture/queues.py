@@ -211,6 +211,7 @@ def check_jobs(
     _check_attempts(deliveries, {task for _, task in letters})
     finished = {each.task for each in deliveries if each.finished < math.inf}
     totals = Counter(f"jobs finished that came by {task.route.value}" for task in finished)
+    totals["dead letters that were not poison"] = sum(not task.is_poison for _, task in letters)
     return totals + Counter({"job attempts": len(deliveries), "dead letters": len(letters)})
 
 

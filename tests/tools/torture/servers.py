@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,6 +19,7 @@ from tests.tools.models.world import require
 from .proxy import Proxies
 
 _TRIORAFT: Final = (sys.executable, "-m", "trioraft")
+_START_SECONDS: Final = 120
 _CONFIG: Final = """\
 data_dir = "data-{node_id}"
 
@@ -87,6 +88,14 @@ class Servers:
                 await process.wait()
         was_killed = self.processes.get(node_id) is not process
         require(was_killed, "failure", f"node {node_id} exited:\n{path.read_text()[-4000:]}")
+
+    async def wait_listening(self, node_id: int) -> None:
+        with trio.fail_after(_START_SECONDS):
+            while True:
+                with suppress(OSError):
+                    await (await trio.open_tcp_stream("127.0.0.1", self.ports[node_id])).aclose()
+                    return
+                await trio.sleep(0.2)
 
     async def kill(self, node_id: int) -> None:
         process = self.processes.pop(node_id)
