@@ -17,7 +17,9 @@ from pathlib import Path
 import trioraft
 
 SOURCES = Path(__file__).resolve().parent.parent
-OPTIONAL_MODULES = ("cli._certificates", "cli._pem", "group._tracing", "testing.plugin")
+OPTIONAL_MODULES = (
+    "cli._certificates", "cli._pem", "group._tracing", "testing.plugin", "transport.quic",
+)  # fmt: skip
 """Modules that need an extra, or pytest."""
 DEPENDENCIES = {
     "trio", "trio-util", "attrs", "outcome", "cbor2", "caio", "h11", "prometheus-client", "msgspec",

@@ -248,7 +248,7 @@ async def _dial(
         if kind == "closed":
             text = f"{address} closed the connection without responding"
     if kind == "closed":
-        text += ": it may run an older version of trioraft"
+        text += ": it may run an older version of trioraft, or be a proxy whose node is down"
     raise TransportError(kind, None, text)
 
 
