@@ -145,6 +145,7 @@ def test_the_old_log_is_applied_once_under_its_old_indexes(
     async def before(manager: trioraft.MultiRaftManager) -> list[int]:
         taken = [await machine(manager).take()]
         if has_snapshot:
+            await manager.get_group(1).read_barrier()
             await manager.get_group(1).snapshot()
         return taken + [await machine(manager).take() for _ in range(3)]
 
@@ -184,6 +185,7 @@ def test_readers_of_the_old_history_are_told(
         for number in range(5):
             version = await machine(manager).put("key", number)
         if has_snapshot:
+            await manager.get_group(1).read_barrier()
             await manager.get_group(1).snapshot()
         return version
 
@@ -262,6 +264,7 @@ def test_a_database_from_the_lost_history_is_not_overwritten(tmp_path: Path) -> 
 
     async def before(manager: trioraft.MultiRaftManager) -> None:
         await machine(manager).take()
+        await manager.get_group(1).read_barrier()  # the result may have come from the other node
         await manager.get_group(1).snapshot()
 
     async def rejected(manager: trioraft.MultiRaftManager) -> None:
