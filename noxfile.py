@@ -16,6 +16,7 @@ from typing import Final
 
 import nox
 from packaging.requirements import Requirement
+from packaging.version import Version
 
 nox.needs_version = ">=2024.4.15"
 nox.options.sessions = ["tests", "lint", "typing"]
@@ -106,14 +107,15 @@ def supported(session: nox.Session, versions: str) -> None:
 
 
 def oldest_versions() -> list[str]:
-    """The lower bounds of all dependencies, as constraints."""
+    """The lower bounds of all dependencies, as constraints. Where extras differ, the highest."""
     extras = itertools.chain.from_iterable(PROJECT["optional-dependencies"].values())
-    return [
-        f"{needed.name}=={bound.version}"
+    bounds = sorted(
+        (Version(bound.version), needed.name)
         for needed in map(Requirement, [*PROJECT["dependencies"], *extras])
         for bound in needed.specifier
         if bound.operator == ">="
-    ]
+    )
+    return [*{name: f"{name}=={version}" for version, name in bounds}.values()]
 
 
 @nox.session
