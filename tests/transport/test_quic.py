@@ -240,7 +240,7 @@ async def test_a_stall_of_this_process_is_not_silence_of_the_other(monkeypatch):
         dialled, accepted = await site.connect()
         for _ in range(3):
             await dialled.send_all(b"x")
-            time.sleep(0.02)  # noqa: ASYNC251  # the stall
+            time.sleep(0.02)  # noqa: ASYNC251  # a blocked event loop is the subject
             assert await accepted.receive_some() == b"x"
             await check_echo(accepted, dialled)
 

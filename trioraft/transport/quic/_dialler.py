@@ -21,7 +21,7 @@ aioquic has no stateless reset, so only the much longer ping timeout would end t
 
 ROUTE_SECONDS: Final = 1.0
 """After this long without a datagram, the next send checks whether the host's address has changed.
-An IPv6 socket goes on sending from an address that is gone, without any error.
+On an IPv6 socket, `send` reports no error after its source address has been removed.
 """
 
 
@@ -35,7 +35,7 @@ async def connect(ip: str, port: int) -> QuicStream:
     """
     await trio.lowlevel.checkpoint()
     dialler = _Dialler(ip, port)
-    # NB: like a TCP connection in the kernel, this one must go on after its stream was closed, to
+    # NB: like a TCP connection in the kernel, this one must outlive its closed stream, to
     # deliver the rest. The task ends with the connection, at most `LINGER_SECONDS` later.
     trio.lowlevel.spawn_system_task(dialler.run, name=f"QUIC connection to {ip}, port {port}")
     try:

@@ -40,6 +40,8 @@ BATCH: Final = 32
 """Datagrams to read between two checkpoints."""
 
 _GRACE_SECONDS: Final = 0.5
+"""Time to read the socket once more before an unanswered write ends the connection."""
+
 _COUNT: Final = struct.Struct("<Q")
 _CLIENT_STREAMS: Final = 2, 6
 _SERVER_STREAMS: Final = 3, 7
