@@ -43,4 +43,7 @@ def thread_clock(monkeypatch: pytest.MonkeyPatch) -> trio.testing.MockClock:
 
     monkeypatch.setattr(trio.to_thread, "run_sync", run_sync)
     monkeypatch.setattr(trio.from_thread, "run", run)
+    # This threshold is in real time, so a garbage collection or a busy host would make a node
+    # report a blocked event loop. A test of that report sets the threshold itself.
+    monkeypatch.setattr("trioraft.group._applier.SLOW_SECONDS", math.inf)
     return clock
