@@ -57,7 +57,7 @@ def test_an_iterator_loses_no_item(things):
 def test_leaving_a_block_is_limited(things):
     block = things.stay()
     block.__enter__()
-    with pytest.raises(TimeoutError), timeout(0.02):
+    with pytest.raises(TimeoutError, match="before the `with` block had exited"), timeout(0.02):
         block.__exit__(None, None, None)
     assert things.log == ["stays", "ended"]
 

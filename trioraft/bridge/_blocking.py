@@ -145,9 +145,13 @@ class BlockingRemote(Remote):
         try:
             return self._leave(error, _until_deadline())
         except TimeoutError:
-            if error is None or _until_deadline():
+            if _until_deadline():
                 raise
-            return False  # the block's own exception says more
+            if error is not None:
+                return False  # the block's own exception says more
+            raise TimeoutError(
+                "the timeout expired before the `with` block had exited; its body ran to the end"
+            ) from None
 
     def _leave(self, error: BaseException | None, seconds: float) -> bool:
         held, self._held = self._held, None
