@@ -315,7 +315,7 @@ class GroupExistsError(RaftError):
 
 
 class PlacementError(RaftError):
-    """Too few nodes can host a group, or a group cannot move. The message gives the reasons."""
+    """Too few nodes can host a group, or it does not start or cannot move. The message says why."""
 
 
 class EntryTooLargeError(RaftError):

@@ -211,7 +211,7 @@ class Cluster(DeprecatedClusterMembers, Transactor):
         `MultiRaftManager.create_group`.
 
         Raises:
-            PlacementError: too few nodes can host the group.
+            PlacementError: too few nodes can host the group, or its members do not start it.
             GroupExistsError: a different group has this name.
             NotAllowedError: the client may not create the group, or may not use it.
             ConfigError: an argument is invalid, the nodes cannot instantiate or store the class, or

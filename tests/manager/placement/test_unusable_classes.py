@@ -3,7 +3,7 @@
 import pytest
 
 from tests.client.kit import connect
-from trioraft import ConfigError, PlacementConfig, Replicated, query
+from trioraft import ConfigError, PlacementConfig, PlacementError, Replicated, query
 from trioraft.objects import ReplicatedDatabase
 
 from .test_placement import placing
@@ -39,6 +39,19 @@ async def test_the_caller_learns_why_and_a_correction_starts_the_group(
             await cluster.start(node_id)
         async with connect(cluster) as client:
             assert await (await client.create_group("tags", Tags, replicas=1)).count() == 0
+
+
+async def test_a_node_without_the_class_names_the_members(autojump_clock, monkeypatch):
+    def placement(node_id):
+        return PlacementConfig(objects=[Tags] if node_id == 2 else [], directory=[1])
+
+    async with placing(2, seconds=200, placement=placement) as cluster:
+        with pytest.raises(PlacementError, match=r"'tags' has not started on nodes \[2\].*logs"):
+            await cluster.nodes[1].up.create_group("tags", "Tags", replicas=1)
+        monkeypatch.setattr(Tags, "empty", staticmethod(list))
+        await cluster.quit(2)
+        await cluster.start(2)
+        assert (await cluster.nodes[1].up.create_group("tags", "Tags", replicas=1)).name == "tags"
 
 
 async def test_a_database_needs_a_real_disk(autojump_clock):

@@ -87,6 +87,11 @@ _PAUSE_MIN: Final = 0.02
 _PAUSE_MAX: Final = 1.0
 """Bounds of the retry delay in seconds while work is pending. It doubles while nothing changes."""
 
+_START_SECONDS: Final = 30.0
+"""How long a new group may take to start, beyond ten election timeouts. The sum is below a
+client's default `patience`, so that the client learns the cause.
+"""
+
 _GAP_MAX: Final = 10.0
 """After a gap of this many seconds between checks, the directory's leader discards its record of
 how long nodes have been unreachable.
@@ -146,7 +151,7 @@ class Placement:
             await _wait_created(directory, group, group_id)
         if waiting.cancelled_caught:
             self._check_class(name, group_id, class_name)
-            await _wait_created(directory, group, group_id)
+            await self._wait_late(directory, group, group_id)
         if group_id not in directory.groups:
             raise GroupNotFoundError(f"group {name!r} was deleted while it was being created")
         return directory.describe(group_id)
@@ -170,6 +175,26 @@ class Placement:
                 f"group {name!r} cannot start, because {class_name}() is unusable on node"
                 f" {self._me}: {explain(error)}. Correct the class and restart the nodes"
             ) from error
+
+    async def _wait_late(self, directory: Directory, group: RaftGroup, group_id: GroupId) -> None:
+        """Like `_wait_created`, but raise a `PlacementError` once no new group starts any more.
+
+        A fixed limit would fail the last of thousands of groups that are created together.
+        """
+        seconds = _START_SECONDS + 10 * self._election_timeout
+        while True:
+            pending = _pending(directory)
+            with trio.move_on_after(seconds):
+                await _wait_created(directory, group, group_id)
+            if group_id not in (still := _pending(directory)):
+                return
+            if pending <= still:
+                row = directory.groups[group_id]
+                raise PlacementError(
+                    f"group {row['name']!r} has not started on nodes {row['nodes']} within"
+                    f" {seconds:g} s: check that they are up, and see their logs. The group stays"
+                    " listed, and starts when they can run it"
+                )
 
     async def resize(self, name: str, replicas: int) -> None:
         """See `MultiRaftManager.resize_group`."""
@@ -738,6 +763,11 @@ async def _wait_created(directory: Directory, group: RaftGroup, group_id: GroupI
     """Wait until a new group is available or deleted. `group` is the directory's."""
     while group_id in directory.groups and not directory.groups[group_id]["has_begun"]:
         await group.wait_applied(_applied(group) + 1)
+
+
+def _pending(directory: Directory) -> set[GroupId]:
+    """Return the groups that were created, but are not available yet."""
+    return {group_id for group_id, row in directory.groups.items() if not row["has_begun"]}
 
 
 def _applied(group: RaftGroup) -> int:
