@@ -101,14 +101,16 @@ async def test_idle_clients_do_not_keep_others_out(
     monkeypatch.setattr(_server, "CONNECTIONS_MAX", 3)
     async with trioraft.open_http(node, "127.0.0.1:0") as url:
         idle = [await trio.open_tcp_stream("127.0.0.1", port_of(url)) for _ in range(10)]
-        assert b"200" in await get(port_of(url), "/health/live")
+        assert b"HTTP/1.1 200" in await get(port_of(url), "/health/live")
         assert await everything(idle[0]) == b""
         for stream in idle:
             await stream.aclose()
 
 
 async def test_streams_that_use_all_connections_are_bounded(
-    node: trioraft.MultiRaftManager, monkeypatch: pytest.MonkeyPatch
+    node: trioraft.MultiRaftManager,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.setattr("trioraft.web._site.STREAMS_MAX", 1)
     async with trioraft.open_http(node, "127.0.0.1:0") as url:
@@ -118,10 +120,11 @@ async def test_streams_that_use_all_connections_are_bounded(
             with trio.fail_after(5):
                 while b"event: status" not in received:
                     received += await stream.receive_some()
-            assert b"503" in await get(port_of(url), "/events")
+            assert b"HTTP/1.1 503" in await get(port_of(url), "/events")
         with trio.fail_after(5):  # the slot is freed once the server notices
-            while b"503" in (await exchange_start(port_of(url), "/events")):
+            while b"HTTP/1.1 503" in (await exchange_start(port_of(url), "/events")):
                 await trio.sleep(0.05)
+    assert "failed" not in caplog.text, "a client that closes its stream is no error"
 
 
 async def exchange_start(port: int, path: str) -> bytes:
@@ -152,7 +155,7 @@ async def test_simultaneous_streams_leave_capacity_for_health_checks(
                         nursery.start_soon(ask, stream, path)
         assert statuses.count(b"200") == STREAMS_MAX
         assert statuses.count(b"503") == _server.CONNECTIONS_MAX - STREAMS_MAX
-        assert b"200" in await get(port_of(url), "/health/live")
+        assert b"HTTP/1.1 200" in await get(port_of(url), "/health/live")
         for stream in streams:
             await stream.aclose()
 
@@ -161,7 +164,7 @@ async def test_a_stop_ends_streams_and_idle_connections(node: trioraft.MultiRaft
     async with trioraft.open_http(node, "127.0.0.1:0") as url:
         stream, idle = [await trio.open_tcp_stream("127.0.0.1", port_of(url)) for _ in range(2)]
         await stream.send_all(b"GET /events HTTP/1.1\r\nhost: localhost\r\n\r\n")
-        assert b"200" in await stream.receive_some()
+        assert b"HTTP/1.1 200" in await stream.receive_some()
         began = trio.current_time()
     assert trio.current_time() - began < 0.5
     for each in (stream, idle):
@@ -185,10 +188,10 @@ async def test_a_non_loopback_address_requires_authentication(
             async with trioraft.open_http(node, refused):
                 pass
     async with trioraft.open_http(node, "0.0.0.0:0", token=TOKEN) as url:
-        assert b"401" in await get(port_of(url), "/status", "raft.example")
-        assert b"200" in await get(port_of(url), "/health/ready", "raft.example")
+        assert b"HTTP/1.1 401" in await get(port_of(url), "/status", "raft.example")
+        assert b"HTTP/1.1 200" in await get(port_of(url), "/health/ready", "raft.example")
     async with trioraft.open_http(node, "*:0", insecure=True) as url:
-        assert b"200" in await get(port_of(url), "/status", "raft.example")
+        assert b"HTTP/1.1 200" in await get(port_of(url), "/status", "raft.example")
 
 
 async def test_errors_name_the_missing_package(

@@ -28,6 +28,7 @@ import attrs
 import trio
 
 from .._errors import ConfigError, TransportError, check_flag
+from .._tasks import beside
 from .._types import NodeId
 from ..manager import MultiRaftManager
 from ..sessions import LoopGuard
@@ -381,9 +382,9 @@ async def _respond(request: Request, response: Response, receive: _Receive, send
 
     # NB: claim the stream's slot before any checkpoint, or concurrent requests could exceed the
     # limit.
-    with response.stream:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(wait_left, nursery.cancel_scope)
+    with response.stream, trio.CancelScope() as streaming:
+        # A nursery would wrap the error by which `send` reports that the client has left.
+        async with beside(partial(wait_left, streaming)):
             while True:
                 with trio.move_on_after(SEND_SECONDS) as sending:
                     await send(message)
@@ -391,4 +392,3 @@ async def _respond(request: Request, response: Response, receive: _Receive, send
                     break
                 piece = await response.stream.next_piece()
                 message = {"type": "http.response.body", "body": piece, "more_body": True}
-            nursery.cancel_scope.cancel()
