@@ -1,10 +1,14 @@
 """Creating a named group whose class no node can use."""
 
+from functools import partial
+
 import pytest
+import trio
 
 from tests.client.kit import connect
 from trioraft import ConfigError, PlacementConfig, PlacementError, Replicated, query
-from trioraft.objects import ReplicatedDatabase
+from trioraft.manager._admission import Admission
+from trioraft.objects import Map, ReplicatedDatabase
 
 from .test_placement import placing
 
@@ -52,6 +56,24 @@ async def test_a_node_without_the_class_names_the_members(autojump_clock, monkey
         await cluster.quit(2)
         await cluster.start(2)
         assert (await cluster.nodes[1].up.create_group("tags", "Tags", replicas=1)).name == "tags"
+
+
+async def test_the_time_limit_is_reset_by_other_groups_that_start(autojump_clock, monkeypatch):
+    open_placed = Admission.open_placed
+
+    async def open_slowly(*arguments):
+        await trio.sleep(40)
+        return await open_placed(*arguments)
+
+    config = PlacementConfig(objects=[Map], directory=[1])
+    async with placing(1, seconds=200, placement=lambda _: config) as cluster:
+        monkeypatch.setattr(Admission, "open_placed", open_slowly)
+        create, began = partial(cluster.nodes[1].up.create_group, replicas=1), trio.current_time()
+        async with trio.open_nursery() as nursery:
+            for name in "ab":  # the node opens the second after the first
+                nursery.start_soon(create, name, Map)
+                await trio.sleep(1)
+        assert trio.current_time() - began >= 80
 
 
 async def test_a_database_needs_a_real_disk(autojump_clock):

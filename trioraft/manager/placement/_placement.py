@@ -88,8 +88,8 @@ _PAUSE_MAX: Final = 1.0
 """Bounds of the retry delay in seconds while work is pending. It doubles while nothing changes."""
 
 _START_SECONDS: Final = 30.0
-"""How long a new group may take to start, beyond ten election timeouts. The sum is below a
-client's default `patience`, so that the client learns the cause.
+"""How long a new group may take to start, beyond ten election timeouts. With default timing,
+the sum is below a client's `patience`, so that the client learns the cause.
 """
 
 _GAP_MAX: Final = 10.0
@@ -118,6 +118,8 @@ class Placement:
         self._nursery: trio.Nursery | None = None
         self._in_flight = set[GroupId]()
         """Groups whose membership this node is currently changing."""
+        self._late_start_at = -math.inf
+        """When a group last started for which `_wait_late` was waiting."""
         # The remaining state is used only while this node leads the directory.
         self._silent_since = dict[NodeId, float]()
         self._returned = dict[NodeId, int]()
@@ -177,24 +179,25 @@ class Placement:
             ) from error
 
     async def _wait_late(self, directory: Directory, group: RaftGroup, group_id: GroupId) -> None:
-        """Like `_wait_created`, but raise a `PlacementError` once no new group starts any more.
+        """Like `_wait_created`, but raise a `PlacementError` at a time limit.
 
-        A fixed limit would fail the last of thousands of groups that are created together.
+        Each other late group that starts resets the limit, or the last of thousands of groups that
+        are created together would fail.
         """
-        seconds = _START_SECONDS + 10 * self._election_timeout
-        while True:
-            pending = _pending(directory)
-            with trio.move_on_after(seconds):
+        seconds, began = _START_SECONDS + 10 * self._election_timeout, trio.current_time()
+        while (deadline := max(began, self._late_start_at) + seconds) > trio.current_time():
+            with trio.move_on_at(deadline):
                 await _wait_created(directory, group, group_id)
-            if group_id not in (still := _pending(directory)):
+                self._late_start_at = trio.current_time()
                 return
-            if pending <= still:
-                row = directory.groups[group_id]
-                raise PlacementError(
-                    f"group {row['name']!r} has not started on nodes {row['nodes']} within"
-                    f" {seconds:g} s: check that they are up, and see their logs. The group stays"
-                    " listed, and starts when they can run it"
-                )
+        await driver_of(group).retries.read(group.read_barrier)  # this node may be cut off
+        if _is_pending(directory, group_id):
+            row = directory.groups[group_id]
+            raise PlacementError(
+                f"group {row['name']!r} has not started on nodes {row['nodes']} within"
+                f" {seconds:g} s: check that they are up, and see their logs. The group stays"
+                " listed, and starts when they can run it"
+            )
 
     async def resize(self, name: str, replicas: int) -> None:
         """See `MultiRaftManager.resize_group`."""
@@ -761,13 +764,12 @@ class Placement:
 
 async def _wait_created(directory: Directory, group: RaftGroup, group_id: GroupId) -> None:
     """Wait until a new group is available or deleted. `group` is the directory's."""
-    while group_id in directory.groups and not directory.groups[group_id]["has_begun"]:
+    while _is_pending(directory, group_id):
         await group.wait_applied(_applied(group) + 1)
 
 
-def _pending(directory: Directory) -> set[GroupId]:
-    """Return the groups that were created, but are not available yet."""
-    return {group_id for group_id, row in directory.groups.items() if not row["has_begun"]}
+def _is_pending(directory: Directory, group_id: GroupId) -> bool:
+    return group_id in directory.groups and not directory.groups[group_id]["has_begun"]
 
 
 def _applied(group: RaftGroup) -> int:
