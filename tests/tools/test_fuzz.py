@@ -35,3 +35,13 @@ async def test_only_documented_errors_and_little_memory_are_allowed() -> None:
     assert "KeyError" in (await try_once(Target([b"x"], {}.__getitem__), "1")).finding
     greedy = Target([b"x"], lambda _: bytes(2 * MEMORY_MAX))
     assert await try_once(greedy, "1") == Outcome(True, "it took 16 MiB")
+
+
+async def test_a_parser_that_never_returns_is_a_finding(monkeypatch) -> None:
+    def spin(_):
+        while True:
+            pass
+
+    monkeypatch.setattr("tests.tools.fuzz.runner.HANG_SECONDS", 0.05)
+    outcome = await try_once(Target([b"x"], spin), "1")
+    assert outcome == Outcome(False, "it did not return within 0.05 s")

@@ -10,6 +10,9 @@ accepted command or message that stops a replica or makes it diverge. Run it fro
 It prints the share of inputs that each target has accepted. The exit status is 1 if there are
 findings. `--seed`, `--round` and `--target` replay one.
 
+The QUIC targets check less. The listener catches every error of a datagram by design, so they find
+only leaked connections and excessive memory or time. Their keys are random, so a replay is inexact.
+
 - `mutations`: corrupts bytes, text and values.
 - `runner`: `Target`, and one round of it.
 - `formats`, `files`, `objects`, `text`, `servers`: the targets, which `targets` collects.

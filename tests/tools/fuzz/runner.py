@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import inspect
+import signal
 import time
 import traceback
 import tracemalloc
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from random import Random
 from typing import Any, Final, NamedTuple
 
@@ -14,6 +16,8 @@ from .mutations import damage
 
 SECONDS_MAX: Final = 1.0
 """The limit for the CPU time of one input."""
+HANG_SECONDS: Final = 10.0
+"""After this much CPU time, a parser is interrupted."""
 MEMORY_MAX: Final = 8 << 20
 """The memory limit for one input, which has a few KiB."""
 
@@ -36,6 +40,26 @@ class Outcome(NamedTuple):
     finding: str | None = None
 
 
+class HangError(BaseException):
+    """It is no `Exception`, so that a parser's handlers let it pass."""
+
+
+@contextmanager
+def interrupted_after(seconds: float) -> Iterator[None]:
+    """Raise `HangError` in the main thread after this much CPU time."""
+
+    def interrupt(*_: object) -> None:
+        raise HangError
+
+    before = signal.signal(signal.SIGPROF, interrupt)
+    signal.setitimer(signal.ITIMER_PROF, seconds)
+    try:
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_PROF, 0)
+        signal.signal(signal.SIGPROF, before)
+
+
 async def feed(target: Target, data: Any) -> None:
     if inspect.isawaitable(result := target.parse(data)):
         await result
@@ -55,7 +79,10 @@ async def try_once(target: Target, seed: str) -> Outcome:
     tracemalloc.reset_peak()
     before, _ = tracemalloc.get_traced_memory()
     try:
-        await feed(target, data)
+        with interrupted_after(HANG_SECONDS):
+            await feed(target, data)
+    except HangError:
+        return Outcome(False, f"it did not return within {HANG_SECONDS:g} s")
     except (RejectedError, *target.errors):
         is_accepted = False
     except Exception as error:  # noqa: BLE001  # a finding
