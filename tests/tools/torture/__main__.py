@@ -17,6 +17,7 @@ import argparse
 import math
 import os
 import random
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -29,8 +30,8 @@ from tests.tools.mutants import MUTANTS, copy_project
 from trioraft.testing import PropertyViolation
 from trioraft.testing._timeline import Record, render
 
-from .application import EXPECTED, Application
-from .registers import Run
+from .application import EXPECTED, EXPECTED_OF_FAULTS, Application
+from .registers import READS, WRITES, Run
 
 FOUND = 3
 """The exit status for a failed check."""
@@ -39,7 +40,8 @@ FOUND = 3
 def torture_planted(arguments: argparse.Namespace) -> int:
     """Run on a copy of the project with an injected bug. Return 0 if it is detected."""
     mutant = next(each for each in MUTANTS if each.name == arguments.plant)
-    options = {"only": "registers", "minutes": arguments.minutes, "seed": arguments.seed}
+    options = {"minutes": arguments.minutes, "seed": arguments.seed}
+    options["only"] = arguments.only or "registers"
     command = [f"--{name}={value}" for name, value in options.items()]
     command += [f"--nodes={count}" for count in arguments.nodes or ()]
     with tempfile.TemporaryDirectory(prefix="planted-") as folder:
@@ -71,28 +73,33 @@ def torture_registers(arguments: argparse.Namespace, seconds: float) -> int:
         if run.record.complaint:
             print("Not linearizable:", *run.record.violation, sep="\n  ")
             break
-    answers = sum(call.ended < math.inf for record in records for call in record.calls)
-    print(f"{answers:,} results checked; timeline in {arguments.page}")
+    calls = [call for record in records for call in record.calls if call.ended < math.inf]
+    print(f"{len(calls):,} results checked; timeline in {arguments.page}")
     if any(record.complaint for record in records):
         return FOUND
-    return 0 if answers else 1
+    # Rejected calls are not in the history, so a kind of call that always fails would pass.
+    if absent := {*READS, *WRITES} - {call.how for call in calls}:
+        print("No call of these kinds succeeded:", ", ".join(sorted(absent)))
+    return int(bool(absent))
 
 
 def torture_application(arguments: argparse.Namespace, seconds: float) -> int:
     print(f"the application, seed {arguments.seed}", flush=True)
-    with tempfile.TemporaryDirectory(prefix="torture-") as folder:
-        run = Application(seconds, arguments.seed, Path(folder), has_faults=not arguments.no_faults)
-        try:
-            totals = trio.run(run.run)
-        except* PropertyViolation:
-            traceback.print_exc(-2)
-            status = FOUND
-        else:
-            print(*(f"{count:9} {name}" for name, count in sorted(totals.items())), sep="\n")
-            absent = [name for name in EXPECTED if not totals[name]]
-            if absent:
-                print("The run was too short or too slow to have any", ", ".join(absent))
-            status = int(bool(absent))
+    folder, has_faults = Path(tempfile.mkdtemp(prefix="torture-")), not arguments.no_faults
+    # A seed does not replay real processes, so these files are the only evidence.
+    print(f"Logs, data and backups stay in {folder} if the run fails", flush=True)
+    try:
+        totals = trio.run(Application(seconds, arguments.seed, folder, has_faults=has_faults).run)
+    except* PropertyViolation:
+        traceback.print_exc(-2)
+        status = FOUND
+    else:
+        shutil.rmtree(folder)
+        print(*(f"{count:9} {name}" for name, count in sorted(totals.items())), sep="\n")
+        expected = EXPECTED + EXPECTED_OF_FAULTS if has_faults else EXPECTED
+        if absent := [name for name in expected if not totals[name]]:
+            print("The run was too short or too slow to have any", ", ".join(absent))
+        status = int(bool(absent))
     return status
 
 

@@ -43,10 +43,12 @@ EXPECTED: Final = (
     "transactions that succeeded",
     "map writes by transaction",
     "lock grants",
+    "lock leases renewed",
     *(f"jobs finished that came by {route.value}" for route in Route),
     "database results",
 )
 """A run without one of these events has not tested its workload."""
+EXPECTED_OF_FAULTS: Final = ("groups moved",)
 
 Action = Callable[[Client, random.Random], Awaitable[None]]
 
@@ -161,7 +163,9 @@ class Application:
             if outcome.code == 0:
                 self._backups[path] = Backup(began, now())
                 return
-            require(trio.current_time() < deadline, "liveness", outcome.describe(["backup"]))
+            text = outcome.describe(["backup"])
+            require(self._has_faults and "Traceback" not in outcome.stderr, "failure", text)
+            require(trio.current_time() < deadline, "liveness", text)
             self._totals["backups that failed and were repeated"] += 1
 
     async def _restore(self, path: Path, backup: Backup) -> None:

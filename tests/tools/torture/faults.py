@@ -11,6 +11,7 @@ from contextlib import suppress
 import trio
 
 import trioraft
+from tests.tools.transactions.workload import NO_EFFECT
 
 from .servers import Servers
 
@@ -67,9 +68,10 @@ class Faults:
                 servers.proxies.ways[pair].heal()
 
     async def _move_groups(self, ops: trioraft.Cluster) -> None:
-        nodes = [*self._servers.ports]
+        nodes, places = [*self._servers.ports], dict[str, set[int]]()
         while await self._pause_and_continue(5, 15):
-            with suppress(trioraft.RaftError):  # a fault may make it fail
-                drained = self._rng.choice(([], [self._rng.choice(nodes)]))
-                moves = await ops.rebalance(without=drained)
-                self.totals["moves planned"] += len(moves)
+            with suppress(trioraft.OutcomeUnknownError, trioraft.TransportError, *NO_EFFECT):
+                for group in await ops.list_groups():
+                    before, places[group.name] = places.get(group.name), {*group.nodes}
+                    self.totals["groups moved"] += before not in (None, places[group.name])
+                await ops.rebalance(without=self._rng.choice(([], [self._rng.choice(nodes)])))

@@ -98,6 +98,7 @@ def check_holds(holds: Sequence[Hold]) -> Counter[str]:
     return Counter(
         {
             "lock grants": len(holds),
+            "lock leases renewed": sum(h.was_intact and h.left > h.entered + TTL for h in holds),
             "lock leases lost": sum(not hold.was_intact for hold in holds),
             "lock holders fenced off": sum(hold.was_rejected for hold in holds),
         }

@@ -211,7 +211,10 @@ def check_jobs(
     _check_attempts(deliveries, {task for _, task in letters})
     finished = {each.task for each in deliveries if each.finished < math.inf}
     totals = Counter(f"jobs finished that came by {task.route.value}" for task in finished)
-    totals["dead letters that were not poison"] = sum(not task.is_poison for _, task in letters)
+    # Faults and timeouts may use up all attempts of a healthy job, but only rarely.
+    unlucky = totals["dead letters that were not poison"] = sum(not t.is_poison for _, t in letters)
+    text = f"{unlucky} healthy jobs are dead letters, and {len(finished)} were finished"
+    require(unlucky <= 2 + 0.03 * len(finished), "attempts", text)
     return totals + Counter({"job attempts": len(deliveries), "dead letters": len(letters)})
 
 

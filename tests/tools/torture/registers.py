@@ -26,6 +26,9 @@ from .processes import Node, NodeDownError
 from .proxy import Proxies
 
 GROUPS = 4
+READS = ("linearizable", "follower", "lease")
+WRITES = ("session", "plain", "object")
+"""Groups with odd ids take the first two kinds, and the others the third."""
 CLIENTS = 90
 PAUSE_MAX = 0.1
 """The maximum pause between two calls of a client, in seconds."""
@@ -158,9 +161,9 @@ class Run:
         key = f"{group}/{name}"
         kind = self._random.choice(("read", "read", "write", "change"))
         if kind == "read":
-            how = self._random.choice(("linearizable", "follower", "lease"))
+            how = self._random.choice(READS)
         else:
-            how = self._random.choice(("session", "plain")) if group % 2 else "object"
+            how = self._random.choice(WRITES[:2]) if group % 2 else WRITES[2]
         call = Call(client, node, key, kind, how, self._now)
         if kind != "read":
             self._values += 1

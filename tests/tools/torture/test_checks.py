@@ -150,6 +150,13 @@ def test_wrong_jobs_are_rejected(name, change):
         check_jobs(**JOBS | change)
 
 
+def test_a_queue_that_gives_up_healthy_jobs_is_rejected():
+    tasks = [Task(number, Route.CALL) for number in range(3)]
+    letters = [(f"#{task.number}", task) for task in tasks]
+    with rejects("attempts"):
+        check_jobs([Put(task, **done(0)) for task in tasks], [], letters, [])
+
+
 def test_a_restored_queue_repeats_only_jobs_that_were_not_done_before_its_backup():
     again = attrs.evolve(FINISHED, token=10**15, acknowledged=math.inf)
     check_jobs(**JOBS | {"deliveries": [*deliveries_before([FINISHED], 4.5), again]})
