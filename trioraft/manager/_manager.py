@@ -359,8 +359,8 @@ class MultiRaftManager(ManagerBase, Transactor):
 
         Raises:
             PlacementError: too few nodes can host the group. The message gives each node's reason.
-                Also if its members do not start it in time, by default after 43 seconds, or later
-                while other new groups still start. The group then stays listed.
+                Also if its members do not start it in time, by default after 43 seconds, and
+                0.5 more for each group that is starting or moving. The group then stays listed.
             GroupExistsError: a different group has this name.
             GroupNotFoundError: the group was deleted during the call.
             ConfigError: an argument is invalid, or placement is not enabled on this node. Also if

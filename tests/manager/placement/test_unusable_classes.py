@@ -58,11 +58,11 @@ async def test_a_node_without_the_class_names_the_members(autojump_clock, monkey
         assert (await cluster.nodes[1].up.create_group("tags", "Tags", replicas=1)).name == "tags"
 
 
-async def test_the_time_limit_is_reset_by_other_groups_that_start(autojump_clock, monkeypatch):
+async def test_the_time_limit_grows_with_the_number_of_new_groups(autojump_clock, monkeypatch):
     open_placed = Admission.open_placed
 
     async def open_slowly(*arguments):
-        await trio.sleep(40)
+        await trio.sleep(70)  # too long for a single group
         return await open_placed(*arguments)
 
     config = PlacementConfig(objects=[Map], directory=[1])
@@ -70,10 +70,9 @@ async def test_the_time_limit_is_reset_by_other_groups_that_start(autojump_clock
         monkeypatch.setattr(Admission, "open_placed", open_slowly)
         create, began = partial(cluster.nodes[1].up.create_group, replicas=1), trio.current_time()
         async with trio.open_nursery() as nursery:
-            for name in "ab":  # the node opens the second after the first
-                nursery.start_soon(create, name, Map)
-                await trio.sleep(1)
-        assert trio.current_time() - began >= 80
+            for number in range(200):
+                nursery.start_soon(create, f"map-{number}", Map)
+        assert trio.current_time() - began >= 70
 
 
 async def test_a_database_needs_a_real_disk(autojump_clock):

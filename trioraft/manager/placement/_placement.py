@@ -91,6 +91,10 @@ _START_SECONDS: Final = 30.0
 """How long a new group may take to start, beyond ten election timeouts. With default timing,
 the sum is below a client's `patience`, so that the client learns the cause.
 """
+_START_SECONDS_EACH: Final = 0.5
+"""The extra time per group that is starting or moving, because a node reports a whole batch of new
+replicas at once.
+"""
 
 _GAP_MAX: Final = 10.0
 """After a gap of this many seconds between checks, the directory's leader discards its record of
@@ -118,8 +122,6 @@ class Placement:
         self._nursery: trio.Nursery | None = None
         self._in_flight = set[GroupId]()
         """Groups whose membership this node is currently changing."""
-        self._late_start_at = -math.inf
-        """When a group last started for which `_wait_late` was waiting."""
         # The remaining state is used only while this node leads the directory.
         self._silent_since = dict[NodeId, float]()
         self._returned = dict[NodeId, int]()
@@ -179,23 +181,20 @@ class Placement:
             ) from error
 
     async def _wait_late(self, directory: Directory, group: RaftGroup, group_id: GroupId) -> None:
-        """Like `_wait_created`, but raise a `PlacementError` at a time limit.
-
-        Each other late group that starts resets the limit, or the last of thousands of groups that
-        are created together would fail.
-        """
-        seconds, began = _START_SECONDS + 10 * self._election_timeout, trio.current_time()
-        while (deadline := max(began, self._late_start_at) + seconds) > trio.current_time():
-            with trio.move_on_at(deadline):
+        """Like `_wait_created`, but raise a `PlacementError` at a time limit."""
+        began, seconds = trio.current_time(), 0.0
+        usual = _START_SECONDS + 10 * self._election_timeout
+        while seconds < (limit := usual + _START_SECONDS_EACH * len(directory.changing)):
+            seconds = limit
+            with trio.move_on_at(began + seconds):
                 await _wait_created(directory, group, group_id)
-                self._late_start_at = trio.current_time()
                 return
         await driver_of(group).retries.read(group.read_barrier)  # this node may be cut off
         if _is_pending(directory, group_id):
             row = directory.groups[group_id]
             raise PlacementError(
                 f"group {row['name']!r} has not started on nodes {row['nodes']} within"
-                f" {seconds:g} s: check that they are up, and see their logs. The group stays"
+                f" {seconds:.0f} s: check that they are up, and see their logs. The group stays"
                 " listed, and starts when they can run it"
             )
 
