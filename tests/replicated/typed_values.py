@@ -57,7 +57,7 @@ class Color(enum.StrEnum):
     BLUE = "blue"
 
 
-class Right(enum.Flag):
+class Right(enum.Flag, boundary=enum.STRICT):  # early 3.11 releases default to CONFORM
     READ = 1
     WRITE = 2
 
