@@ -41,7 +41,7 @@ class Outcome(NamedTuple):
 
 
 class HangError(BaseException):
-    """It is no `Exception`, so that a parser's handlers let it pass."""
+    """Not an `Exception`, so that a parser's handlers let it pass."""
 
 
 @contextmanager
