@@ -226,8 +226,8 @@ def docs(session: nox.Session) -> None:
 @nox.session
 def bench(session: nox.Session) -> None:
     """Measure real processes: ``nox -s bench``, or ``-- --scenario years``,
-    ``groups``, ``snapshot``, ``quic``, ``clients``, ``objects`` or ``transactions``; with
-    ``-- --peers`` other systems beside this library.
+    ``groups``, ``snapshot``, ``quic``, ``clients``, ``objects``, ``transactions`` or ``variants``;
+    with ``-- --peers`` other systems beside this library.
     """
     session.install("-c", CONSTRAINTS, "-e", ".[examples,quic]")
     if any("peers" in word or "clients" in word for word in session.posargs):

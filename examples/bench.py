@@ -14,7 +14,8 @@ Each scenario is a module in ``benchmarks/``:
 - ``quic``: throughput, latency and a snapshot transfer over QUIC and over TCP;
 - ``clients``: writes from client processes, compared with the leader's process and with etcd;
 - ``objects``: calls of maps, locks and queues, and the cost of waiters, as a Markdown table;
-- ``transactions``: rate and latency of transactions, on disjoint and on contended groups.
+- ``transactions``: rate and latency of transactions, on disjoint and on contended groups;
+- ``variants``: write throughput with other Pythons, and without each of several optimizations.
 
 ``--peers`` runs ``objects`` beside etcd and NATS, compares raw proposals with other systems, and
 then runs ``scale``. With ``--scenario objects`` it stops after the first part. See

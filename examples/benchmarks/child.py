@@ -26,15 +26,18 @@ _END_SECONDS = 10
 class Child:
     """A child process: a dotted module name in this package, or the path of an executable."""
 
-    def __init__(self, program: str, *arguments: str, library: Path | None = None) -> None:
+    def __init__(
+        self, program: str, *arguments: str, library: Path | None = None, python: Path | None = None
+    ) -> None:
         """
         Args:
             library: a directory to import trioraft from, instead of the installed one.
+            python: the interpreter for a module, instead of this process's.
         """
         self._program = Path(program).name
         command = [program, *arguments]
         if program.startswith("benchmarks."):
-            command = [sys.executable, "-P", "-m", *command]
+            command = [str(python or sys.executable), "-P", "-m", *command]
         folders = [library, _EXAMPLES, os.environ.get("PYTHONPATH")]
         path = os.pathsep.join(str(folder) for folder in folders if folder)
         self.process = subprocess.Popen(
@@ -120,6 +123,10 @@ class NodeDirectory:
     """See `Child`."""
     quic: bool = False
     """Whether to use QUIC, which needs `certificates`."""
+    python: Path | None = None
+    """See `Child`."""
+    without: str | None = None
+    """An optimization to turn off; see optimizations.py."""
 
     @property
     def path(self) -> Path:
@@ -139,8 +146,9 @@ class NodeDirectory:
         machine = ["--machine", self.machine, "--machine-size", str(self.machine_size)]
         tls = [] if self.certificates is None else ["--certificates", str(self.certificates)]
         quic = ["--quic"] if self.quic else []
-        arguments = [*where, *node, *machine, *tls, *quic, *self.limits.arguments()]
-        return Child("benchmarks.node", *arguments, library=self.library)
+        without = [] if self.without is None else ["--without", self.without]
+        arguments = [*where, *node, *machine, *tls, *quic, *without, *self.limits.arguments()]
+        return Child("benchmarks.node", *arguments, library=self.library, python=self.python)
 
     def measure(self) -> DirectoryUse:
         """Return the size of the node's directory."""

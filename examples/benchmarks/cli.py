@@ -23,6 +23,7 @@ from benchmarks.quic import run_quic
 from benchmarks.snapshot import run_snapshot
 from benchmarks.tls import run_tls
 from benchmarks.transactions import run_transactions
+from benchmarks.variants import run_variants
 from benchmarks.years import run_years
 
 SCENARIOS = (
@@ -36,6 +37,7 @@ SCENARIOS = (
     "clients",
     "objects",
     "transactions",
+    "variants",
 )
 LIMITS = {
     "seconds": (1, 600),
@@ -73,6 +75,14 @@ def parse_arguments(arguments: Sequence[str] | None = None) -> argparse.Namespac
         default=[],
         metavar="NAME",
         help="in objects, measure only these rows: %(choices)s",
+    )
+    parser.add_argument(
+        "--pythons",
+        nargs="+",
+        type=typed_path,
+        default=[],
+        metavar="PATH",
+        help="in variants, also measure these interpreters, each with '.[examples]' installed",
     )
     parser.add_argument(
         "--seconds",
@@ -115,6 +125,8 @@ def parse_arguments(arguments: Sequence[str] | None = None) -> argparse.Namespac
             parser.error(f"--{name} must be from {low} to {high}")
     if (given.before or given.rows) and given.peers is None and given.scenario != "objects":
         parser.error("--before and --rows need --scenario objects or --peers")
+    if given.pythons and (given.peers is not None or given.scenario != "variants"):
+        parser.error("--pythons needs --scenario variants, without --peers")
     return given
 
 
@@ -144,6 +156,8 @@ def run(given: argparse.Namespace, data_dir: Path) -> dict[str, Any]:
             return run_clients(given.seconds, data_dir)
         case "transactions":
             return run_transactions(given.seconds, data_dir)
+        case "variants":
+            return run_variants(given.pythons, given.seconds, data_dir)
     return throughput.run_throughput(given.seconds, data_dir)
 
 

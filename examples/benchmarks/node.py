@@ -23,6 +23,7 @@ from kv_node.parent import die_with_parent
 from kv_node.paths import typed_path
 
 from benchmarks.load import Measurement, SteadyLoad
+from benchmarks.optimizations import OPTIMIZATIONS
 from benchmarks.probe import Probe, measure_lateness
 from benchmarks.state_machines import CountingMachine, GeneratedMachine, RingMachine, Store
 from trioraft import (
@@ -269,11 +270,14 @@ def main() -> None:
     parser.add_argument("--machine-size", type=int, default=1, help="slots or records")
     parser.add_argument("--certificates", type=typed_path, help="the certificate directory")
     parser.add_argument("--quic", action="store_true", help="use QUIC; needs --certificates")
+    parser.add_argument("--without", choices=OPTIMIZATIONS, help="an optimization to turn off")
     add_limits(parser)
     given = parser.parse_args()
     die_with_parent()
     logging.basicConfig(level=logging.ERROR)
     gc.set_threshold(*GC_THRESHOLDS)
+    if given.without is not None:
+        OPTIMIZATIONS[given.without]()
     trio.run(run, given, read_limits(parser, given))
 
 

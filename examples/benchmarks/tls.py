@@ -44,7 +44,7 @@ def alternate(
             ]
             nodes += started
             clusters[name] = Throughput(started, started[0], seconds)
-            clusters[name].wait_leaders((1,))
+            clusters[name].wait_leaders(load.groups)
         children.enter_context(killed_after(_SLACK_SECONDS + 4 * ROUNDS * seconds, nodes))
         order = list(clusters)
         for _ in range(ROUNDS):
