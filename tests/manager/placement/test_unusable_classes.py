@@ -58,6 +58,18 @@ async def test_a_node_without_the_class_names_the_members(autojump_clock, monkey
         assert (await cluster.nodes[1].up.create_group("tags", "Tags", replicas=1)).name == "tags"
 
 
+async def test_a_client_of_a_node_without_the_class_gets_the_same_error(autojump_clock):
+    def placement(node_id):
+        return PlacementConfig(objects=[Tags] if node_id == 2 else [], directory=[1])
+
+    async with (
+        placing(2, seconds=200, placement=placement) as cluster,
+        connect(cluster, 1, patience=150) as client,  # longer than the node waits
+    ):
+        with pytest.raises(PlacementError, match=r"'tags' has not started on nodes \[2\]"):
+            await client.create_group("tags", Tags, replicas=1)
+
+
 async def test_the_time_limit_grows_with_the_number_of_new_groups(autojump_clock, monkeypatch):
     open_placed = Admission.open_placed
 
