@@ -17,6 +17,7 @@ import threading
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 
 import trio
 
@@ -30,11 +31,13 @@ from urllib.request import ProxyHandler, build_opener
 
 get = build_opener(ProxyHandler({})).open
 for _ in range(5):
-    threading.Thread(target=list, args=[get(sys.argv[1] + "events")], daemon=True).start()
+    page = get(sys.argv[1] + "events?status=1")
+    threading.Thread(target=list, args=[page], daemon=True).start()
+print(flush=True)
 while True:
+    time.sleep(2.5)  # so that no scrape falls on either end of the measurement
     get(sys.argv[1] + "metrics").read()
-    print(flush=True)
-    time.sleep(5)
+    time.sleep(2.5)
 """
 
 
@@ -129,7 +132,7 @@ async def monitoring(seconds: float, groups: int) -> tuple[float, float]:
         for first in range(0, groups, 250):
             async with trio.open_nursery() as nursery:
                 for group_id in range(first + 1, min(first + 250, groups) + 1):
-                    nursery.start_soon(add_counter, manager, group_id)
+                    nursery.start_soon(partial(manager.add_group, members={1}), group_id, Counter())
         await trio.sleep(seconds)  # new groups still have their first checks ahead
         alone = await cpu_share(seconds)
         command = [sys.executable, "-c", WATCHERS, url]
@@ -138,16 +141,15 @@ async def monitoring(seconds: float, groups: int) -> tuple[float, float]:
             assert watchers.stdout is not None
             async with watchers.stdout:
                 if not await watchers.stdout.receive_some():
-                    raise SystemExit("error: the first scrape failed")
-                return alone, await cpu_share(seconds)
+                    raise SystemExit("error: the status page could not be opened")
+                watched = await cpu_share(seconds)
+            if watchers.poll() is not None:
+                raise SystemExit("error: a scrape failed")
+            return alone, watched
         finally:
             watchers.kill()
             with trio.CancelScope(shield=True):
                 await watchers.wait()
-
-
-async def add_counter(manager: trioraft.MultiRaftManager, group_id: int) -> None:
-    await manager.add_group(group_id, Counter(), members={1})
 
 
 async def snapshot_pause(items: int) -> float:

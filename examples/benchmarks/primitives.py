@@ -16,6 +16,7 @@ from functools import partial
 import trio
 
 from trioraft.objects import SortedDict
+from trioraft.replicated._freezing import freeze
 from trioraft.storage._disk_thread import DiskThread
 
 
@@ -84,7 +85,9 @@ async def measure(count: int = 2000, items: int = 1_000_000, rounds: int = 5) ->
             microseconds_each, partial(trio.to_thread.run_sync, int), count
         ),
         f"copying a SortedDict of {items:,} items, ms": partial(milliseconds_of, ordered.copy),
-        "a shallow copy of such a dict, ms": partial(milliseconds_of, plain.copy),
+        "copying such a dict for a snapshot, ms": partial(
+            milliseconds_of, lambda: freeze(plain, "plain", set())
+        ),
     }
     found = [{name: await each() for name, each in measurements.items()} for _ in range(rounds)]
     return {name: statistics.median(each[name] for each in found) for name in measurements}

@@ -1,11 +1,12 @@
 """Scenario "variants": write throughput with another Python, or without one optimization.
 
-Each variant runs beside an unchanged cluster, in alternating rounds. Its result for a load is the
-median of the per-round ratios of writes per second, so below 1 it is slower.
+Each variant runs in alternating rounds with an unchanged cluster on this process's Python. Its
+figures are per-round ratios of writes per second, so below 1 it is slower.
 """
 
 from __future__ import annotations
 
+import platform
 import statistics
 import subprocess
 import tempfile
@@ -33,16 +34,22 @@ def version_of(python: Path) -> str:
     return found.stdout.strip()
 
 
-def compare(change: dict[str, Any], load: Clients, seconds: float, data_dir: Path) -> float:
+def compare(
+    change: dict[str, Any], load: Clients, seconds: float, data_dir: Path
+) -> dict[str, float]:
     """Return the throughput of a cluster with this change, relative to one without it."""
     usual = {"groups": len(load.groups)}
     with tempfile.TemporaryDirectory(dir=data_dir) as path:
         clusters = {"usual": usual, "changed": usual | change}
         rounds, errors = alternate(clusters, load, seconds, Path(path))
-    if errors:
-        raise SystemExit(f"error: {errors} writes of {load.name!r} failed: is the host busy?")
     pairs = zip(rounds["changed"], rounds["usual"], strict=True)
-    return round(statistics.median(new.per_second / old.per_second for new, old in pairs), 2)
+    ratios = [round(changed.per_second / other.per_second, 2) for changed, other in pairs]
+    return {
+        "ratio": statistics.median(ratios),
+        "lowest": min(ratios),
+        "highest": max(ratios),
+        "errors": errors,
+    }
 
 
 def run_variants(pythons: Sequence[Path], seconds: float, data_dir: Path) -> dict[str, Any]:
@@ -54,4 +61,4 @@ def run_variants(pythons: Sequence[Path], seconds: float, data_dir: Path) -> dic
     return {
         name: {load.name: compare(change, load, seconds, data_dir) for load in MEASURED}
         for name, change in changes.items()
-    } | {"targets": {}}
+    } | {"relative_to": f"Python {platform.python_version()}", "targets": {}}

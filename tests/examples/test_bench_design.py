@@ -32,10 +32,11 @@ def test_each_variant_is_measured(monkeypatch, capsys, name):
     pythons = ["--pythons", sys.executable] if name == "Python" else []
     assert cli.main(["--scenario", "variants", "--seconds", "1", "--json", *pythons]) == 0
     result = json.loads(capsys.readouterr().out.splitlines()[-1])
-    del result["targets"]
+    del result["targets"], result["relative_to"]
     [(variant, ratios)] = result.items()
     assert name in variant
-    assert ratios["1 in sequence"] > 0
+    assert ratios["1 in sequence"]["ratio"] > 0
+    assert ratios["1 in sequence"]["errors"] == 0
 
 
 @pytest.mark.slow
