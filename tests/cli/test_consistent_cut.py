@@ -15,7 +15,7 @@ import trio
 import trioraft
 from tests.cli.kit import Ran
 from tests.cli.test_cluster_backup import Nodes, inline, restored, running
-from tests.tools.lifecycle.in_process import run_command, separate_outputs
+from tests.tools.lifecycle.in_process import instant_threads, run_command, separate_outputs
 from trioraft import command, query, step
 from trioraft.cli._backup import _cut, make_cluster, read_contents
 from trioraft.cli._backup._copier import Copier
@@ -33,7 +33,7 @@ START = 100
 @pytest.fixture
 async def world(seed: int) -> AsyncIterator[None]:
     """Virtual time. It takes effect only as an argument of the test."""
-    with virtual_world(seed):
+    with virtual_world(seed), instant_threads():
         yield
 
 

@@ -13,7 +13,6 @@ import os
 import random
 from collections import Counter
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -23,7 +22,6 @@ from unittest.mock import patch
 import attrs
 import trio
 import trio.testing
-from outcome import capture
 
 import trioraft
 from trioraft.client import connect_node
@@ -35,7 +33,7 @@ from trioraft.transport import MemoryNetwork, MemoryTransport
 
 from . import shop_v1, shop_v2
 from .faults import SYNC_SECONDS, Faults
-from .in_process import run_command, separate_outputs
+from .in_process import instant_threads, run_command, separate_outputs
 from .kinds import object_names
 from .ledger import ScenarioError, require
 from .load import Load
@@ -189,11 +187,6 @@ def confined(network: MemoryNetwork, seed: int) -> Iterator[None]:
     def seed_from_run(self: random.Random, value: Any = None) -> None:
         seed_generator(self, rng.getrandbits(64) if value is None else value)
 
-    def without_thread(function: Callable[[], Any], deliver: Callable[..., Any], *_: Any) -> None:
-        """Serve `trio.Path` and others who kept the original `run_sync`, with no time passing."""
-        with ThreadPoolExecutor(1) as thread:
-            thread.submit(lambda: deliver(capture(function))).result()
-
     async def without_log_thread(self: RealDisk, directory: str, **_: Any) -> RealDisk:
         return self
 
@@ -213,7 +206,7 @@ def confined(network: MemoryNetwork, seed: int) -> Iterator[None]:
             stack.callback(setattr, module, name, value)
         stack.enter_context(patch("random._urandom", rng.randbytes))
         stack.enter_context(patch("random.Random.seed", seed_from_run))
-        stack.enter_context(patch("trio._threads.start_thread_soon", without_thread))
+        stack.enter_context(instant_threads())
         stack.enter_context(patch.object(RealDisk, "for_log", without_log_thread))
         # These two poll at a pace that suits the default timing.
         stack.enter_context(patch("trioraft.manager.admin._monitor._INTERVAL", 1.0))
