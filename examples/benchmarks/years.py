@@ -10,6 +10,7 @@ With fewer proposals the settings are scaled down, so that snapshots and rollove
 from __future__ import annotations
 
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +35,7 @@ LEEWAY_SECONDS = 0.5
 _POLL_SECONDS = 0.1
 _LOG_SECONDS = 5.0
 _TIMELINE_POINTS = 40
-_SLACK_SECONDS = 400.0
+_SLACK_SECONDS = 520.0
 _SLOWEST_PER_SECOND = 500
 _KIB = 1 << 10
 
@@ -152,31 +153,38 @@ class Years:
         return use.total
 
     def _catch_up(self) -> dict[str, Any]:
-        """Start the third node under load, and wait until it has caught up."""
+        """Start the third node under load, and wait until it has caught up. If the full load
+        outruns it, continue with at most half of that rate.
+        """
         nodes, leader = self._nodes, self._nodes.leader()
-        nodes.running[leader].call(
-            "start_load", groups=[1], clients=CLIENTS, bytes=COMMAND_BYTES, count=None, pause=0
+        start_load = partial(
+            nodes.running[leader].call,
+            "start_load",
+            groups=[1],
+            clients=CLIENTS,
+            bytes=COMMAND_BYTES,
+            count=None,
         )
-        begun = time.monotonic()
+        start_load(pause=0)
+        begun = loaded = time.monotonic()
         fresh = nodes.start(3)
-        status = fresh.call("status", group=1)
+        fresh.call("status", group=1)
         serving = time.monotonic() - begun
-        while (
-            status["snapshots_received"] == 0
-            or self._lag(leader, status) > self._rate * LEEWAY_SECONDS
-        ):
-            if time.monotonic() - begun > CATCH_UP_SECONDS_MAX:
+        under_full_load = self._wait_caught_up(leader)
+        if not under_full_load:
+            self._log(f"the third node is still behind after {CATCH_UP_SECONDS_MAX:g} s")
+            nodes.running[leader].call("load", stop=True)
+            start_load(pause=2 * CLIENTS / self._rate)
+            loaded = time.monotonic()
+            if not self._wait_caught_up(leader):
                 raise SystemExit(
-                    f"error: the third node has not caught up after {CATCH_UP_SECONDS_MAX:g} s:"
-                    f" {status}"
+                    "error: the third node has not caught up, even at half the load:"
+                    f" {fresh.call('status', group=1)}"
                 )
-            time.sleep(_POLL_SECONDS)
-            self._measure(leader)
-            self._measure(3)
-            status = fresh.call("status", group=1)
+        status = fresh.call("status", group=1)
         caught_up = time.monotonic() - begun
         progress = nodes.running[leader].call("load", stop=True)
-        seconds = time.monotonic() - begun
+        seconds = time.monotonic() - loaded
         received = [event for event in status["events"] if event.get("received")]
         arrived = received[0]["at"] - begun
         self._log(
@@ -186,12 +194,26 @@ class Years:
             "serving_seconds": round(serving, 2),
             "snapshot_seconds": round(arrived, 2),
             "caught_up_seconds": round(caught_up, 2),
+            "under_full_load": under_full_load,
             "snapshots_received": status["snapshots_received"],
             "snapshot_mb": megabytes(received[0]["size"]),
             "mb_per_second": round(received[0]["size"] / 1e6 / max(arrived - serving, 1e-3), 1),
             "writes_per_second_meanwhile": round(progress["acknowledged"] / seconds),
             "states_equal": self._is_equal(),
         }
+
+    def _wait_caught_up(self, leader: int) -> bool:
+        """Return whether the third node catches up within the time limit."""
+        end = time.monotonic() + CATCH_UP_SECONDS_MAX
+        while time.monotonic() < end:
+            status = self._nodes.running[3].call("status", group=1)
+            is_close = self._lag(leader, status) <= self._rate * LEEWAY_SECONDS
+            if status["snapshots_received"] and is_close:
+                return True
+            time.sleep(_POLL_SECONDS)
+            self._measure(leader)
+            self._measure(3)
+        return False
 
     def _lag(self, leader: int, status: dict[str, Any]) -> int:
         commit: int = self._nodes.running[leader].call("status", group=1)["commit"]
@@ -252,7 +274,7 @@ def targets(result: dict[str, Any]) -> dict[str, bool]:
         "the directory stays under its bound": not result["beyond_bound"],
         "restarts in under 5 s": result["restart"]["applied_seconds"] < RESTART_SECONDS_MAX,
         "a fresh node catches up by snapshot while writes go on": (
-            result["catch_up"]["snapshots_received"] > 0
+            result["catch_up"]["snapshots_received"] > 0 and result["catch_up"]["under_full_load"]
         ),
         "all three states are equal": (
             result["catch_up"]["states_equal"] and result["restart"]["states_equal"]

@@ -223,6 +223,7 @@ def test_a_tiny_run_of_years(tmp_path: Path) -> None:
     result = run("--scenario", "years", "--proposals", "6000", "--data-dir", str(tmp_path))
     assert result["load"]["errors"] == 0
     assert result["catch_up"]["snapshots_received"] >= 1
+    assert result["catch_up"]["under_full_load"]
     assert result["catch_up"]["states_equal"]
     assert result["restart"]["states_equal"]
     assert min(memory["peak"] for memory in result["memory_mb"].values()) > 1
