@@ -435,19 +435,19 @@ async def test_open_is_retried_when_descriptors_run_out(
     async def write(data: bytes) -> None:
         disk.close(await disk.replace_file(f"{tmp_path}/a", data))
 
-    await write(b"old")
+    await write(b"older")
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     with trio.fail_after(10):
         async with trio.open_nursery() as nursery:
-            free = os.dup(0)
-            os.close(free)
-            resource.setrlimit(resource.RLIMIT_NOFILE, (free, before[1]))
+            # So low that a descriptor which the garbage collector closes makes no room.
+            resource.setrlimit(resource.RLIMIT_NOFILE, (3, before[1]))
             try:
                 nursery.start_soon(write, b"new")
                 await trio.sleep(0.15)
+                # Check before a retry can succeed. `stat` needs no descriptor.
+                assert Path(f"{tmp_path}/a").stat().st_size == len(b"older")
             finally:
                 resource.setrlimit(resource.RLIMIT_NOFILE, before)
-            assert Path(f"{tmp_path}/a").read_bytes() == b"old"
     assert Path(f"{tmp_path}/a").read_bytes() == b"new"
     disk.leave()
     (record,) = caplog.records
