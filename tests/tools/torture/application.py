@@ -48,7 +48,7 @@ EXPECTED: Final = (
     "database results",
 )
 """A run without one of these events has not tested its workload."""
-EXPECTED_OF_FAULTS: Final = ("groups moved", "backups taken under faults")
+EXPECTED_OF_FAULTS: Final = ("groups moved",)
 
 Action = Callable[[Client, random.Random], Awaitable[None]]
 
@@ -110,7 +110,7 @@ class Application:
             if self._has_faults:
                 load.start_soon(faults.inject, ops)
             try:
-                await self._take_backups(servers, faults)
+                await self._take_backups(servers)
             finally:  # threads cannot be cancelled
                 self._bank.is_stopping = True
                 self._stopping.set()
@@ -144,20 +144,16 @@ class Application:
 
     # --- backups ----------------------------------------------------------------------------------
 
-    async def _take_backups(self, servers: Servers, faults: Faults) -> None:
+    async def _take_backups(self, servers: Servers) -> None:
         """Take backups at even intervals, and return when the time of the run is over."""
         start, count = trio.current_time(), math.ceil(self._seconds / BACKUP_SECONDS)
         for number in range(count):
             await trio.sleep_until(start + (number + 0.5) * self._seconds / count)
-            await self._back_up(servers, faults, number)
+            await self._back_up(servers, number)
         await trio.sleep_until(start + self._seconds)
 
-    async def _back_up(self, servers: Servers, faults: Faults, number: int) -> None:
-        """Repeat the command until no fault makes it fail.
-
-        On a slow host, faults can follow each other too closely for any backup. They are then
-        suspended, because liveness is promised only after faults end.
-        """
+    async def _back_up(self, servers: Servers, number: int) -> None:
+        """Repeat the command until no fault makes it fail."""
         deadline = trio.current_time() + BACKUP_SECONDS
         for attempt in itertools.count():
             # A new file, because a resumed backup has groups from before `began`.
@@ -166,15 +162,10 @@ class Application:
             outcome = await run_command("backup", address, path, "--cluster", servers.folder.name)
             if outcome.code == 0:
                 self._backups[path] = Backup(began, now())
-                if self._has_faults and not faults.are_suspended:
-                    self._totals["backups taken under faults"] += 1
-                faults.are_suspended = False
                 return
             text = outcome.describe(["backup"])
             require(self._has_faults and "Traceback" not in outcome.stderr, "failure", text)
-            if trio.current_time() >= deadline:
-                require(not faults.are_suspended, "liveness", text)
-                faults.are_suspended, deadline = True, trio.current_time() + SETTLE_SECONDS
+            require(trio.current_time() < deadline, "liveness", text)
             self._totals["backups that failed and were repeated"] += 1
 
     async def _restore(self, path: Path, backup: Backup) -> None:

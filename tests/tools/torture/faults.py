@@ -20,8 +20,6 @@ class Faults:
     def __init__(self, servers: Servers, rng: random.Random, stopping: threading.Event) -> None:
         self._servers, self._rng, self._stopping = servers, rng, stopping
         self.totals = Counter[str]()
-        self.are_suspended = False
-        """While this is set, faults end as usual, and no new fault or move begins."""
 
     async def inject(self, ops: trioraft.Cluster) -> None:
         """Return once `stopping` is set and all faults have ended."""
@@ -32,12 +30,8 @@ class Faults:
 
     async def _pause_and_continue(self, shortest: float, longest: float) -> bool:
         """Wait between two faults, and return whether the load is still running."""
-        while True:
-            await trio.sleep(self._rng.uniform(shortest, longest))
-            if self._stopping.is_set():
-                return False
-            if not self.are_suspended:
-                return True
+        await trio.sleep(self._rng.uniform(shortest, longest))
+        return not self._stopping.is_set()
 
     async def _inject_node_faults(self) -> None:
         servers, nodes = self._servers, [*self._servers.ports]
