@@ -9,6 +9,7 @@ With fewer proposals the settings are scaled down, so that snapshots and rollove
 
 from __future__ import annotations
 
+import json
 import time
 from functools import partial
 from pathlib import Path
@@ -35,7 +36,7 @@ LEEWAY_SECONDS = 0.5
 _POLL_SECONDS = 0.1
 _LOG_SECONDS = 5.0
 _TIMELINE_POINTS = 40
-_SLACK_SECONDS = 520.0
+_SLACK_SECONDS = 400.0
 _SLOWEST_PER_SECOND = 500
 _KIB = 1 << 10
 
@@ -210,7 +211,7 @@ class Years:
             is_close = self._lag(leader, status) <= self._rate * LEEWAY_SECONDS
             if status["snapshots_received"] and is_close:
                 return True
-            time.sleep(_POLL_SECONDS)
+            time.sleep(_POLL_SECONDS)  # nodes only answer requests, so they must be polled
             self._measure(leader)
             self._measure(3)
         return False
@@ -265,6 +266,11 @@ class Years:
 def run_years(proposals: int, data_dir: Path) -> dict[str, Any]:
     """Run the scenario; return the figures and the targets."""
     result = Years(proposals, data_dir, PlainReporter()).run()
+    if not result["catch_up"]["under_full_load"]:
+        raise SystemExit(
+            f"error: the third node has not caught up after {CATCH_UP_SECONDS_MAX:g} s of the full"
+            f" load, but did at a lower one: {json.dumps(result)}"
+        )
     return {**result, "targets": targets(result)}
 
 
@@ -274,7 +280,7 @@ def targets(result: dict[str, Any]) -> dict[str, bool]:
         "the directory stays under its bound": not result["beyond_bound"],
         "restarts in under 5 s": result["restart"]["applied_seconds"] < RESTART_SECONDS_MAX,
         "a fresh node catches up by snapshot while writes go on": (
-            result["catch_up"]["snapshots_received"] > 0 and result["catch_up"]["under_full_load"]
+            result["catch_up"]["snapshots_received"] > 0
         ),
         "all three states are equal": (
             result["catch_up"]["states_equal"] and result["restart"]["states_equal"]

@@ -104,6 +104,12 @@ def test_a_proposal_of_the_years_scenario_stays_within_its_size_bound() -> None:
     assert len(payload) <= years.SLOT_BYTES_MAX
 
 
+def test_years_fails_if_the_full_load_outruns_the_third_node(monkeypatch, tmp_path) -> None:
+    monkeypatch.setattr(years.Years, "run", lambda _: {"catch_up": {"under_full_load": False}})
+    with pytest.raises(SystemExit, match="has not caught up after 120 s of the full load"):
+        years.run_years(1000, tmp_path)
+
+
 def test_samples_near_a_rollover_are_separated() -> None:
     samples = [(9.0, 0.1), (9.9, 0.2), (10.5, 0.3), (11.4, 0.5), (11.6, 0.4), (20.0, 12.0)]
     assert groups._split(samples, [10.0]) == ([0.2, 0.3, 0.5, 12.0], [0.1, 0.4])
