@@ -34,10 +34,10 @@ for _ in range(5):
     page = get(sys.argv[1] + "events?status=1")
     threading.Thread(target=list, args=[page], daemon=True).start()
 print(flush=True)
+time.sleep(2.5)  # half an interval, so that no scrape falls on either end of the measurement
 while True:
-    time.sleep(2.5)  # so that no scrape falls on either end of the measurement
     get(sys.argv[1] + "metrics").read()
-    time.sleep(2.5)
+    time.sleep(5)  # the scrape interval is part of the load
 """
 
 
