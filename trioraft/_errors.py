@@ -26,6 +26,8 @@ error                   meaning                                             safe
 
 "Not logged" means that the request is in no replica's Raft log and will never be applied.
 
+`INTERNAL_ERRORS` are subclasses by which the library tells cases apart. They are not exported.
+
 The module also has helpers that format user objects safely for messages, and the validators that
 every layer uses to raise `ConfigError`.
 """
@@ -84,8 +86,14 @@ def repr_of(value: object) -> str:
 
 
 def class_of(value: object) -> str:
-    """Like `text_of`, but return the name of the object's class."""
-    return text_of(type(value), attrgetter("__name__"))
+    """Like `text_of`, but return the name of the object's class.
+
+    One of `INTERNAL_ERRORS` goes by its public base class: the name is stored in results and log
+    entries, which must be equal on replicas of different releases.
+    """
+    kind = type(value)
+    is_internal = any(kind is each for each in INTERNAL_ERRORS)  # `in` would run a user's `__eq__`
+    return text_of(kind.__base__ if is_internal else kind, attrgetter("__name__"))
 
 
 def full_name(kind: type) -> str:
@@ -450,6 +458,40 @@ class CorruptLogError(StorageError):
     def __init__(self, path: str, offset: int, text: str) -> None:
         self.offset = offset
         super().__init__("corrupt", path, f"corrupt at offset {offset}: {text}")
+
+
+class UnknownMethodError(ConfigError):
+    """A node does not have the client protocol's `method`, usually because it is older."""
+
+    def __init__(self, text: str, method: str = "") -> None:
+        self.method = method
+        super().__init__(text)
+
+
+class NotReplicatedError(ConfigError):
+    """Clients cannot call a group, because its state machine is not a `Replicated` subclass."""
+
+
+class FeatureLevelError(VersionError):
+    """A call needs a feature level that its group has not reached. It was not logged."""
+
+
+class RejectedError(TransportError):
+    """One side of a handshake rejected the other, so a node does listen at the address."""
+
+
+class UnsupportedTypeError(WireError):
+    """A value is not serializable because of its type, so an annotation may make it so."""
+
+
+INTERNAL_ERRORS: Final[tuple[type[RaftError], ...]] = (
+    UnknownMethodError,
+    NotReplicatedError,
+    FeatureLevelError,
+    RejectedError,
+    UnsupportedTypeError,
+)
+"""NB: released nodes and clients recognize these cases by their texts; see `wire._call`."""
 
 
 Check: TypeAlias = Callable[[Any, "attrs.Attribute[Any]", Any], None]

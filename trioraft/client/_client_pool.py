@@ -26,6 +26,7 @@ from .._errors import (
     NotLeaderError,
     OutcomeUnknownError,
     RaftError,
+    RejectedError,
     TransportError,
     explain,
 )
@@ -373,6 +374,8 @@ def _is_transient(error: Exception | None) -> bool:
     return error is None or isinstance(error, OutcomeUnknownError)  # the connection closed
 
 
-def _unreachable(errors: Iterable[Exception]) -> TransportError:
+def _unreachable(errors: Collection[Exception]) -> TransportError:
     text = "; ".join(dict.fromkeys(map(explain, errors))) or "the connections were lost"
-    return TransportError("away", None, f"no node can be reached: {text}")
+    is_rejected = any(isinstance(error, RejectedError) for error in errors)
+    kind = RejectedError if is_rejected else TransportError
+    return kind("away", None, f"no node can be reached: {text}")

@@ -15,7 +15,13 @@ from typing import Any, Final, Self, TypeAlias
 import attrs
 import trio
 
-from .._errors import EntryTooLargeError, OutcomeUnknownError, TransportError, WireError
+from .._errors import (
+    EntryTooLargeError,
+    OutcomeUnknownError,
+    RejectedError,
+    TransportError,
+    WireError,
+)
 from .._tasks import beside
 from .._types import GroupKey, NodeId
 from .._wakeup import Wakeup
@@ -226,7 +232,7 @@ async def _dial(
                 welcome = await greet(stream, hello)
                 mismatch = distrust(stream, cluster_id, welcome.sender)
                 if mismatch is not None:
-                    raise TransportError(
+                    raise RejectedError(
                         mismatch[0], welcome.sender, f"rejected by this client: {mismatch[1]}"
                     )
                 return stream, welcome
@@ -243,6 +249,8 @@ async def _dial(
         kind, text = error.kind, f"{address}: {error}"
     except (trio.BrokenResourceError, trio.ClosedResourceError):
         kind, text = "closed", f"{address} reset the connection without responding"
+    except RejectedError as error:
+        raise RejectedError(error.kind, None, f"{address}: {error}") from None
     except TransportError as error:
         kind, text = error.kind, f"{address}: {error}"
         if kind == "closed":

@@ -40,6 +40,7 @@ from .._errors import (
     RaftError,
     SessionExpiredError,
     TransportError,
+    UnknownMethodError,
     WireError,
     explain,
 )
@@ -312,8 +313,8 @@ class RemoteGroup:
             if route is self._route:
                 self._route = None
             return None
-        except ConfigError as error:
-            if "knows no method 'wait'" not in str(error):
+        except UnknownMethodError as error:
+            if error.method != "wait":
                 raise
         else:
             self._seen = max(self._seen, index)

@@ -22,7 +22,14 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import trio
 
-from .._errors import ConfigError, GroupStoppedError, RaftError, TransportError, explain
+from .._errors import (
+    ConfigError,
+    GroupStoppedError,
+    RaftError,
+    TransportError,
+    UnknownMethodError,
+    explain,
+)
 from .._types import GroupId, GroupKey, NodeId
 from ..client import (
     Connection,
@@ -139,8 +146,8 @@ class Relay:
                 async for part in stream:
                     await send(part)
             return None
-        except ConfigError as error:
-            if "knows no method 'relayed'" not in str(error):
+        except UnknownMethodError as error:
+            if error.method != "relayed":
                 raise
         text = f"node {node_id} runs a release that accepts no relayed calls: upgrade it"
         raise TransportError("version", node_id, text)

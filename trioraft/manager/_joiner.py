@@ -27,6 +27,7 @@ from .._errors import (
     RaftError,
     StorageError,
     TransportError,
+    UnknownMethodError,
     WireError,
     checked_node,
     name_nodes,
@@ -179,7 +180,7 @@ async def _ask(
         raise ConfigError(f"cannot join through {error}{advice}") from error
     except (ConfigError, NotAllowedError) as error:
         reason = "".join(each if each.isprintable() else "?" for each in str(error)[:500])
-        if "knows no method 'join'" in reason:
+        if isinstance(error, UnknownMethodError) and error.method == "join":
             reason = (
                 "it runs an older release, which does not support joining: upgrade all members, or"
                 " add this node to their address lists"

@@ -26,6 +26,7 @@ from .. import _features
 from .._errors import (
     CommandFailedError,
     EntryTooLargeError,
+    FeatureLevelError,
     QueryFailedError,
     RaftError,
     ResultError,
@@ -439,7 +440,7 @@ class Calls:
         """
         if await self.wait_level(group, level):
             return
-        raise VersionError(
+        raise FeatureLevelError(
             f"{name}(){detail} needs feature level {level}, and group {group.id} is at level"
             f" {self.level}, because a member has not connected to the leader yet or runs an older"
             f" trioraft. Start, upgrade or remove that member (see `trioraft members {group.id}`),"

@@ -275,7 +275,7 @@ def is_success(answer: bytes) -> bool:
 
 def encode_library_error(error: RaftError) -> bytes:
     """Encode one of `_UNDECLARED` as the result of a call that had no effect."""
-    return encode_value([_Kind.ERROR, type(error).__name__, pack([str(error)], ""), {}])
+    return encode_value([_Kind.ERROR, class_of(error), pack([str(error)], ""), {}])
 
 
 def encode_locked(first: Index = 0) -> bytes:

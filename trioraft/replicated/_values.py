@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterable, Iterator, MutableMapping
 from itertools import chain
 from typing import Any, Final, Generic, Self, TypeVar, overload
 
-from .._errors import WireError, full_name
+from .._errors import UnsupportedTypeError, WireError, full_name
 from ._limits import DEPTH_MAX
 
 K = TypeVar("K", bound=str | int)
@@ -272,13 +272,15 @@ def pack(value: Any, where: str, depth_max: int = DEPTH_MAX, depth: int = 0) -> 
     if kind is SortedDict:
         parts = chain.from_iterable(value.items_from())
         return [SORTED, *[pack(part, where, depth_max, depth) for part in parts]]
-    raise WireError(f"{where}: must be {_PLAIN}, not {_describe(value)}")
+    # No annotation makes a large int fit.
+    error = WireError if kind is int else UnsupportedTypeError
+    raise error(f"{where}: must be {_PLAIN}, not {_describe(value)}")
 
 
 def with_advice(error: WireError, advice: str) -> WireError:
     """Add advice to an error of `pack`, if an annotation may resolve it."""
     text = str(error)
-    is_of_type = " must be None, " in text and not text.endswith("more than 64 bits")
+    is_of_type = isinstance(error, UnsupportedTypeError)
     return WireError(f"{text}. For other types, {advice}" if is_of_type else text)
 
 
@@ -360,7 +362,9 @@ def check_keys(value: dict[Any, Any], where: str) -> None:
         WireError: a key is not a serializable scalar.
     """
     if not _are_scalars(value):
-        raise WireError(f"{where}: a key of a dict must be {_PLAIN.partition(', or')[0]}")
+        raise UnsupportedTypeError(
+            f"{where}: a key of a dict must be {_PLAIN.partition(', or')[0]}"
+        )
 
 
 def unpack(packed: Any) -> Any:

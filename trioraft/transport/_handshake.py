@@ -12,7 +12,7 @@ import re
 
 import trio
 
-from .._errors import TransportError, WireError
+from .._errors import RejectedError, TransportError, WireError
 from .._types import NodeId
 from ..wire import (
     HELLO_BYTES_MAX,
@@ -78,7 +78,7 @@ async def greet(stream: trio.abc.Stream, hello: Hello) -> Welcome:
             "protocol", peer, f"the other side is not a trioraft node: {error}"
         ) from error
     if welcome.refusal is not None:
-        raise TransportError(
+        raise RejectedError(
             printable(welcome.refusal),
             peer,
             f"rejected by the other side: {printable(welcome.detail)}",
@@ -96,7 +96,7 @@ async def introduce(
     """
     mismatch = distrust(stream, me.cluster_id, peer)
     if mismatch is not None:
-        raise TransportError(mismatch[0], peer, f"rejected by this node: {mismatch[1]}")
+        raise RejectedError(mismatch[0], peer, f"rejected by this node: {mismatch[1]}")
     hello = Hello(
         cluster_id=me.cluster_id,
         sender=me.node_id,
@@ -118,7 +118,7 @@ async def introduce(
     reason = receiver.check_peer(identity)
     if reason is not None:
         kind, text = split_reason(reason)
-        raise TransportError(kind, peer, f"rejected by this node: {text}")
+        raise RejectedError(kind, peer, f"rejected by this node: {text}")
     return identity
 
 

@@ -14,6 +14,8 @@ receives parts before its final response. Every body has the same layout:
   tens of thousands per second.
 - A library error is sent as its class names, message and simple attributes, and is rebuilt as the
   same class. A client that does not know the class uses the nearest base class that it knows.
+- Released nodes send some internal error classes as their public base class. `_RELEASED_TEXTS`
+  restores the class, so that no other code depends on the text of a remote error.
 """
 
 from __future__ import annotations
@@ -186,6 +188,17 @@ _ERRORS: Final = {
     if isinstance(value, type) and issubclass(value, RaftError)
 }
 
+_RELEASED_TEXTS: Final[dict[type[RaftError], str]] = {
+    _errors.UnknownMethodError: r"^node \d+ knows no method '(?P<method>[^']*)'",
+    _errors.NotReplicatedError: "is not a Replicated subclass$|which is no replicated object:",
+    _errors.FeatureLevelError: r"needs feature level \d+, and group",
+    _errors.RejectedError: "(?:rejected|refused) by (?:the other side|this node|this client):",
+}
+"""How releases up to d51722c2 report these errors. Named groups become attributes.
+
+NB: those releases search for the same words in what they receive, so new nodes must keep them.
+"""
+
 
 def _describe(error: RaftError) -> list[Any]:
     """Serialize an error: its class and base class names, its message, and its attributes."""
@@ -217,6 +230,9 @@ def _rebuild(described: Any) -> RaftError:
             )
         case _:
             raise WireError("a failure must be an array of names, text and attributes")
+    for subclass, pattern in _RELEASED_TEXTS.items():
+        if kind is subclass.__base__ and (found := re.search(pattern, text)):
+            kind, fields = subclass, fields | found.groupdict()
     # NB: bypass the constructor, which would rebuild the message from arguments that are not all
     # available.
     error = kind.__new__(kind, text)

@@ -33,8 +33,10 @@ from ..._errors import (
     GroupNotFoundError,
     NotAllowedError,
     NotLeaderError,
+    NotReplicatedError,
     OutcomeUnknownError,
     RaftError,
+    UnknownMethodError,
     check_flag,
     repr_of,
 )
@@ -274,7 +276,7 @@ async def _current_object(manager: MultiRaftManager, group_id: GroupId) -> dict[
 
 def _replicated(group: RaftGroup) -> Replicated:
     if not isinstance(group.machine, Replicated):
-        raise ConfigError(
+        raise NotReplicatedError(
             f"clients cannot call group {group.id}: its state machine,"
             f" {type(group.machine).__name__}, is not a Replicated subclass"
         )
@@ -598,9 +600,10 @@ class NodeService:
         """Return a method, if it exists and the client may call it."""
         found = METHODS.get(method)
         if found is None:
-            raise ConfigError(
+            raise UnknownMethodError(
                 f"node {self._manager.node_id} knows no method {method!r}: is its version older"
-                " than that of the caller?"
+                " than that of the caller?",
+                method,
             )
         if caller.name is not None:
             if found.is_for_nodes:

@@ -10,7 +10,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from ..._errors import ConfigError, GroupNotFoundError, RaftError
+from ..._errors import ConfigError, GroupNotFoundError, NotReplicatedError, RaftError
 from ..._types import GroupId
 from ...client import ConnectionPool, RemoteGroup, Route, is_named, locate
 from ...transport import Service
@@ -95,8 +95,7 @@ async def _check_usable(pool: ConnectionPool, target: GroupId | str, error: Raft
     """Raise `UnusableTargetError` if that is why a search has failed with `error`."""
     if not isinstance(error, ConfigError | GroupNotFoundError):
         return
-    # NB: released nodes report this only as a `ConfigError` with this text.
-    if isinstance(error, ConfigError) and "is not a Replicated subclass" in str(error):
+    if isinstance(error, NotReplicatedError):
         raise UnusableTargetError(error, is_certain=True) from error
     if isinstance(target, str) or is_named(target):
         try:

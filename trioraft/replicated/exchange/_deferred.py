@@ -19,6 +19,7 @@ from ..._errors import (
     RaftError,
     ResultError,
     WireError,
+    class_of,
     repr_of,
 )
 from ...wire import decode_value, encode_value
@@ -49,7 +50,7 @@ class MessageFailure(NamedTuple):
         """:meta private:"""
         if isinstance(error, CommandFailedError | ResultError) and "class_name" in vars(error):
             return cls(vars(error)["class_name"], vars(error)["text"][:_TEXT_MAX])
-        return cls(type(error).__name__, str(error)[:_TEXT_MAX])
+        return cls(class_of(error), str(error)[:_TEXT_MAX])
 
 
 def size_of(deferred: bytes) -> int:
