@@ -24,7 +24,7 @@ from trioraft import (
     query,
 )
 from trioraft.client import _connection
-from trioraft.manager.placement._placement import Placement
+from trioraft.manager.placement._reconciler import Reconciler
 from trioraft.objects import Counter, Lock, Map
 from trioraft.transport import MultiplexedTransport
 
@@ -177,7 +177,7 @@ async def test_a_lagging_local_replica_does_not_hide_an_upgrade(autojump_clock: 
     config = PlacementConfig(objects=[Ledger2], directory=[1, 2, 3])
     async with placing(3, placement=lambda _: config) as cluster:
         await settle(cluster)
-        with patch.object(Placement, "_choose_version"):  # start at version 1
+        with patch.object(Reconciler, "_choose_version"):  # start at version 1
             group = await cluster.nodes[1].up.create_group("books", Ledger2)
         leader = await cluster.leader(group.id)
         follower = cluster.nodes[leader.node_id % 3 + 1]

@@ -69,6 +69,7 @@ from .admin._monitor import HealthMonitor
 from .admin._usage import GroupUsage
 from .courier import Couriers
 from .placement._directory import DIRECTORY
+from .placement._local import LocalDirectory
 from .placement._placement import Placement
 
 if TYPE_CHECKING:
@@ -190,6 +191,7 @@ class NodeRuntime:
             book=self._book,
             hosting=self._hosting,
             admission=admission,
+            directory=LocalDirectory(given, self._hosting, self._peers),
             joiner=self.joiner,
             join_requests=join_requests,
             monitor=self._monitor,

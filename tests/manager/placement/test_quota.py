@@ -9,7 +9,7 @@ import trio
 
 from tests.manager.cluster import eventually
 from trioraft import PlacementConfig, QuotaExceededError, Replicated, command
-from trioraft.manager.placement._placement import Placement
+from trioraft.manager.placement._reconciler import Reconciler
 from trioraft.objects import Counter, Map, Queue, Set, library_method
 
 from .test_placement import placing, settle
@@ -98,7 +98,7 @@ async def test_existing_groups_keep_their_quota_through_restarts_and_moves(autoj
 @pytest.mark.parametrize("has_set", [False, True])
 async def test_the_first_leader_crashes(autojump_clock, monkeypatch, has_set):
     """Its successor sets the quota only if it is still missing."""
-    original, first = Placement._set_quota, []
+    original, first = Reconciler._set_quota, []
 
     async def hang_once(self, group):
         if first or has_set:
@@ -107,7 +107,7 @@ async def test_the_first_leader_crashes(autojump_clock, monkeypatch, has_set):
             first.append(self._me)
             await trio.sleep_forever()
 
-    monkeypatch.setattr(Placement, "_set_quota", hang_once)
+    monkeypatch.setattr(Reconciler, "_set_quota", hang_once)
     async with placing(3, placement=with_quotas({1: 1000, 2: 2000, 3: 3000})) as cluster:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cluster.nodes[1].up.create_group, "kv", Map)

@@ -6,6 +6,9 @@
 - `_moves`: starts the moves of a plan.
 - `_exposure`: finds the groups that the loss of a zone or host would stop.
 - `_leaders`: evens out leaderships.
-- `_placement`: the task on each node that reconciles its groups with the directory.
+- `_local`: reads this node's replica of the directory.
+- `_placement`: the manager's API for named groups. `_decommission` is that for retiring a node.
+- `_reconciler`: the task on each node that reconciles its groups with the directory.
+- `_directory_leader`: that task's work on the node that leads the directory.
 - `_replay`, `_restore`: read a stored directory, and rebuild it for the nodes of a restore.
 """

@@ -1,7 +1,7 @@
 """Takes a node out of the cluster: decommissions it, and checks that it may be forgotten.
 
 A decommission is only a mark in the group directory, on which the directory's leader acts
-(`_placement`). This module sets the mark, and reports what the node still holds.
+(`_directory_leader`). This module sets the mark, and reports what the node still holds.
 
 The directory knows nothing about numbered groups, so every reachable node is asked for the groups
 that have the node as a member. A numbered group whose nodes are all down goes unnoticed.
@@ -9,7 +9,7 @@ that have the node as a member. A numbered group whose nodes are all down goes u
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
@@ -53,15 +53,9 @@ _PAUSE: Final = 0.5
 class Decommissioner:
     """One node's part in a decommission or a rebalance that a caller follows."""
 
-    def __init__(
-        self,
-        parts: NodeParts,
-        config: PlacementConfig,
-        caught_up: Callable[[], Awaitable[Directory]],
-        live: Callable[[], frozenset[NodeId]],
-    ) -> None:
+    def __init__(self, parts: NodeParts, config: PlacementConfig) -> None:
         self._parts, self._config = parts, config
-        self._caught_up, self._live = caught_up, live
+        self._caught_up, self._live = parts.directory.caught_up, parts.directory.live
         self._deleting = dict[NodeId, tuple[int, float]]()
         """Per decommissioned node, how many replicas it has yet to delete, and since when."""
 
