@@ -122,7 +122,7 @@ async def test_a_client_retries_while_a_restarted_node_opens_its_groups(
                     raise GroupNotFoundError("the node has no such group yet")
                 return "found"
 
-            assert await group.insist(attempt) == "found"
+            assert await group.retry(attempt) == "found"
 
 
 async def test_each_command_is_applied_once_though_leaders_die(autojump_clock: object) -> None:

@@ -178,9 +178,9 @@ async def test_timers_fire_in_order_and_cost_nothing_while_they_wait(autojump_cl
         assert not courier_tasks(nursery), "a group without an exchange has no courier"
         await box.later(20, ["last"])
         await box.later(10, [*range(200)])
-        with patch.object(Replica, "look", autospec=True, side_effect=Replica.look) as look:
+        with patch.object(Replica, "inspect", autospec=True, side_effect=Replica.inspect) as read:
             await trio.sleep(9.9)
-        assert look.call_count <= 1
+        assert read.call_count <= 1
         assert box.items == []
         await trio.sleep(0.2)
         assert box.items == [*range(200)]

@@ -89,23 +89,23 @@ class Hearing:
 class TestEngine:
     async def test_a_batch_steps_all_ready_groups_with_one_clock_reading(self) -> None:
         clock, rounds, times = iter(range(1, 9)), MessageBatcher(), list[int]()
-        engine = GroupScheduler(lambda: next(clock), Hearing())
+        scheduler = GroupScheduler(lambda: next(clock), Hearing())
 
         def turn(number: int, now: int) -> None:
             rounds.turns[-1].append(number)
             times.append(now)
 
-        async with running(engine, rounds):
+        async with running(scheduler, rounds):
             for each in (1, 2):
                 for number in range(5):
-                    engine.wake(partial(turn, number))
+                    scheduler.wake(partial(turn, number))
                 await trio.testing.wait_all_tasks_blocked()
                 assert times[-5:] == [each] * 5
         assert rounds.turns[:2] == [[0, 1, 2, 3, 4]] * 2
 
     async def test_a_long_batch_ends_and_the_rest_runs_in_the_next(self) -> None:
         rounds = MessageBatcher()
-        engine = GroupScheduler(lambda: 0, Hearing())
+        scheduler = GroupScheduler(lambda: 0, Hearing())
         rest = [30, *[0] * 9]
 
         def turn(number: int, now: int) -> None:
@@ -113,11 +113,11 @@ class TestEngine:
             time.sleep(ROUND_SECONDS / 4)  # simulate CPU work
             if rest[number]:
                 rest[number] -= 1
-                engine.wake(partial(turn, number))
+                scheduler.wake(partial(turn, number))
 
-        async with running(engine, rounds):
+        async with running(scheduler, rounds):
             for number in range(10):
-                engine.wake(partial(turn, number))
+                scheduler.wake(partial(turn, number))
             await trio.testing.wait_all_tasks_blocked()
         assert max(map(len, rounds.turns)) <= 4
         assert rounds.order[:10] == [*range(10)], "no replica waits behind one that has more to do"
@@ -125,24 +125,24 @@ class TestEngine:
 
     async def test_a_wakeup_while_the_scheduler_is_stopped_is_not_lost(self) -> None:
         rounds, turned = MessageBatcher(), list[int]()
-        engine = GroupScheduler(lambda: 7, Hearing())
-        async with running(engine, rounds):
+        scheduler = GroupScheduler(lambda: 7, Hearing())
+        async with running(scheduler, rounds):
             await trio.testing.wait_all_tasks_blocked()
-        engine.wake(turned.append)
-        async with running(engine, rounds):
+        scheduler.wake(turned.append)
+        async with running(scheduler, rounds):
             await trio.testing.wait_all_tasks_blocked()
         assert turned == [7]
 
     async def test_a_few_steps_run_inline_and_many_in_the_scheduler_task(self) -> None:
         rounds, turned, sending = MessageBatcher(), list[int](), Hearing()
-        engine = GroupScheduler(lambda: 7, sending)
-        async with running(engine, rounds):
+        scheduler = GroupScheduler(lambda: 7, sending)
+        async with running(scheduler, rounds):
             await trio.testing.wait_all_tasks_blocked()
             for count, here in ((FEW, FEW), (FEW + 1, 0)):
                 turned.clear()
-                with engine:
+                with scheduler:
                     for _ in range(count):
-                        engine.wake(turned.append)
+                        scheduler.wake(turned.append)
                     assert turned == []
                 assert turned == [7] * here
                 await trio.testing.wait_all_tasks_blocked()
@@ -151,34 +151,34 @@ class TestEngine:
 
     def test_an_event_outside_a_batch_waits_for_a_step(self) -> None:
         """An event may arrive just after a batch of steps, whose clock reading is then stale."""
-        engine = GroupScheduler(lambda: 7, Hearing())
-        with engine as (now, end):
-            assert (engine.now, engine.end) == (now, end)
+        scheduler = GroupScheduler(lambda: 7, Hearing())
+        with scheduler as (now, end):
+            assert (scheduler.now, scheduler.end) == (now, end)
             assert end > time.perf_counter()
-        assert engine.end < time.perf_counter()
+        assert scheduler.end < time.perf_counter()
 
     async def test_accumulated_wakeups_are_left_to_the_scheduler_task(self, monkeypatch) -> None:
         # The frames must count as a burst even if the process is descheduled between them.
         monkeypatch.setattr("trioraft.group._scheduler.BURST_SECONDS", 60)
         rounds, turned = MessageBatcher(), list[int]()
-        engine = GroupScheduler(lambda: 7, Hearing())
-        async with running(engine, rounds):
+        scheduler = GroupScheduler(lambda: 7, Hearing())
+        async with running(scheduler, rounds):
             await trio.testing.wait_all_tasks_blocked()
             for _ in range(3):  # frames
-                with engine:
-                    engine.wake(turned.append)
-                assert turned == [7], "the others wait for the engine's task"
+                with scheduler:
+                    scheduler.wake(turned.append)
+                assert turned == [7], "the others wait for the scheduler's task"
             await trio.testing.wait_all_tasks_blocked()
         assert turned == [7] * 3
 
 
 @asynccontextmanager
-async def running(engine: GroupScheduler, rounds: MessageBatcher) -> AsyncIterator[None]:
+async def running(scheduler: GroupScheduler, rounds: MessageBatcher) -> AsyncIterator[None]:
     trio.lowlevel.add_instrument(rounds)
     try:
         with trio.fail_after(10):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(engine.run)
+                nursery.start_soon(scheduler.run)
                 yield
                 nursery.cancel_scope.cancel()
     finally:

@@ -60,7 +60,7 @@ class Bench:
             halted=None,
             queries=SimpleNamespace(ask=lambda index, question: question.token.succeed(index)),
         )
-        patience = cast(RequestTimeouts, SimpleNamespace(next_look=0))
+        patience = cast(RequestTimeouts, SimpleNamespace(next_poll=0))
         self.requests = Requests(
             shared(
                 machine=StateMachine(),

@@ -95,29 +95,29 @@ class LeaderlessGroup:
     """A stub group that schedules a step whenever its timer is checked."""
 
     id: int
-    engine: GroupScheduler
+    scheduler: GroupScheduler
     begun: list[int]
 
     @property
     def driver(self) -> Self:
         return self
 
-    def look(self, _now: int) -> None:
+    def poll(self, _now: int) -> None:
         self.begun.append(self.id)
-        self.engine.wake(lambda _now: None)
+        self.scheduler.wake(lambda _now: None)
 
 
 def test_elections_start_only_while_few_steps_are_queued() -> None:
-    engine, begun = GroupScheduler(lambda: 0, MemoryTransport(MemoryNetwork())), list[int]()
-    elections = Elections(engine)
-    groups = [LeaderlessGroup(id, engine, begun) for id in range(TURNS_WAITING_MAX + 50)]
+    scheduler, begun = GroupScheduler(lambda: 0, MemoryTransport(MemoryNetwork())), list[int]()
+    elections = Elections(scheduler)
+    groups = [LeaderlessGroup(id, scheduler, begun) for id in range(TURNS_WAITING_MAX + 50)]
     for group in [*groups, *groups]:
         elections.put(group)  # type: ignore[arg-type]  # a stub
     assert elections.begin_some(0)
     assert begun == [*range(TURNS_WAITING_MAX)]
     assert elections.begin_some(0)
     assert len(begun) == TURNS_WAITING_MAX + 1, "a node that is always busy elects, too"
-    engine._turns.clear()
+    scheduler._turns.clear()
     assert not elections.begin_some(0)
     assert begun == [group.id for group in groups]
 

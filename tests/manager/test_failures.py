@@ -283,8 +283,8 @@ async def test_an_error_at_a_deadline_stops_its_group_and_no_other(
             def fail(now: int) -> None:
                 raise trioraft.InvariantError("on purpose")
 
-            monkeypatch.setattr(driver.patience, "look", fail)
-            monkeypatch.setattr(driver.patience, "next_look", driver.host.now() + 500)
+            monkeypatch.setattr(driver.patience, "poll", fail)
+            monkeypatch.setattr(driver.patience, "next_poll", driver.host.now() + 500)
             leader.group(1).inbox.wake()
             await eventually(lambda: leader.group(1).failure is not None)
             assert await leader.group(2).propose("x") is not None

@@ -108,7 +108,7 @@ async def test_timely_responses_are_processed_before_caller_timeouts(
                 reply = AppendEntriesReply(source, core.me, core.term, core.log.last_index)
                 autojump_clock.jump(0.45)
                 group.inbox.put_message(reply)
-                group.driver.look(leader.up._parts.node.now())
+                group.driver.poll(leader.up._parts.node.now())
             assert answers == [1]
 
 
@@ -122,7 +122,7 @@ async def test_a_failure_at_a_deadline_stops_this_group_and_no_other(
             await trio.sleep(1)
             group = leader.group()
             monkeypatch.setattr(group._core.state, "machine_due", None)
-            group.driver.look(leader.up._parts.node.now())  # as the clock task does
+            group.driver.poll(leader.up._parts.node.now())  # as the clock task does
             assert isinstance(group.failure, TypeError)
             assert len(leader.events.of(GroupFailed)) == 1
             await leader.group(2).propose("y")

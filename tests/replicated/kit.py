@@ -20,7 +20,7 @@ class OneLog:
     """
 
     id = 7
-    home = LoopGuard()
+    loop_guard = LoopGuard()
 
     def __init__(self, *machines: Replicated) -> None:
         self.machines = machines
@@ -36,7 +36,7 @@ class OneLog:
     def begin_session(self) -> OneLog:
         return self
 
-    async def insist(self, attempt: Callable[[], Awaitable[Any]]) -> Any:
+    async def retry(self, attempt: Callable[[], Awaitable[Any]]) -> Any:
         return await attempt()
 
     async def read_barrier(self) -> int:

@@ -50,7 +50,7 @@ class FakeGroup:
             session_id, next_sequence, encode=self._encode, retries=self, opening=encode_open(9)
         )  # type: ignore[arg-type]  # duck-typed fake
 
-    async def insist(self, attempt: Callable[[], Awaitable[Any]]) -> Any:
+    async def retry(self, attempt: Callable[[], Awaitable[Any]]) -> Any:
         while True:
             try:
                 return await attempt()

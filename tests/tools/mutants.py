@@ -663,8 +663,8 @@ MUTANTS: Final = (
         "a-write-that-decides-waits",
         "the completion of a write commits entries, and their callers wait for the next event",
         "group/_driver.py",
-        "            if self._stepper.persisted(sequence, engine.now) and",
-        "            if not self._stepper.persisted(sequence, engine.now) and",
+        "            if self._stepper.persisted(sequence, scheduler.now) and",
+        "            if not self._stepper.persisted(sequence, scheduler.now) and",
         is_safety=False,
     ),
     Mutant(

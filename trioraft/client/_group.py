@@ -126,7 +126,7 @@ class RemoteGroup:
         """Whether the directory confirmed in the last search that no group has the name."""
         self.cache_entry: object = None
         """Keeps the proxy known to `Proxies` for as long as it is in use."""
-        self.home: Final = LoopGuard()
+        self.loop_guard: Final = LoopGuard()
         self._pool, self._stub = pool, stub
         self._route: Route | None = None
         self._members: dict[NodeId, str] = {}
@@ -174,9 +174,9 @@ class RemoteGroup:
                 self._check_known(route, await route.connection.call("object", self.id))
 
         if is_fresh or self._route is None:
-            await self.insist(attempt)
+            await self.retry(attempt)
 
-    async def insist(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Retry `attempt` until it succeeds, for at most the client's `patience`.
 
         Raises:
@@ -239,11 +239,11 @@ class RemoteGroup:
             return (await route.connection.call("read", self.id, query, level))[0]
         if level == "follower":
             return (await self._read_at_member(query, level))[0]
-        return StaleRead(*await self.insist(partial(self._read_at_member, query, level)))
+        return StaleRead(*await self.retry(partial(self._read_at_member, query, level)))
 
     def query(self, question: list[Any], level: ReadLevel) -> Awaitable[Any]:
         """See `ObjectGroup.query`."""
-        return self.insist(partial(self.read, question, level=level))
+        return self.retry(partial(self.read, question, level=level))
 
     async def _read_at_member(self, query: Any, level: ReadLevel) -> tuple[Any, Index]:
         connection = await self.member()
@@ -270,7 +270,7 @@ class RemoteGroup:
                 return dict.fromkeys(route.members)
             return dict((await route.connection.call("code-versions", self.id))["members"])
 
-        return await self.insist(ask)
+        return await self.retry(ask)
 
     async def wait_applied(self, index: Index) -> Index:
         """See `RaftGroup.wait_applied`. Later reads by this client reflect the entry.
@@ -288,7 +288,7 @@ class RemoteGroup:
                     logger.debug("waiting for an entry of group %d failed: %s", self.id, error)
                     self._route = None
                     await trio.sleep(_BACKOFF_MAX)
-            await self.insist(partial(self._wait_applied, 0))  # raises if no node responds
+            await self.retry(partial(self._wait_applied, 0))  # raises if no node responds
 
     async def _wait_applied(self, index: Index) -> Index:
         route = await self.find()
@@ -321,7 +321,7 @@ class RemoteGroup:
             return bytes(answer)
         # The node is older than its leader, so it can only forward the query.
         await trio.sleep(_POLL_INTERVAL)
-        return bytes(await self.insist(partial(self.read, question, level="linearizable")))
+        return bytes(await self.retry(partial(self.read, question, level="linearizable")))
 
     def time(self) -> float:
         """See `RaftGroup.time`."""
@@ -589,7 +589,7 @@ class _SessionSender:
 
     def __init__(self, group: RemoteGroup) -> None:
         self._group = group
-        self.insist: Final = group.insist
+        self.retry: Final = group.retry
         self._opened: tuple[GroupKey, int] | None = None
         """The incarnation in which the session was opened, and the session id."""
 
@@ -628,11 +628,11 @@ class RemoteTail:
 
         *Cancellation:* no entry is skipped.
         """
-        self._group.home.check("Cluster.tail")
+        self._group.loop_guard.check("Cluster.tail")
         if self._ready:
             await trio.lowlevel.checkpoint()
         while not self._ready:
-            self._ready.extend(await self._group.insist(self._fetch))
+            self._ready.extend(await self._group.retry(self._fetch))
         entry = self._ready.popleft()
         self._after = entry.index if isinstance(entry, AppliedEntry) else entry.snapshot.index
         return entry

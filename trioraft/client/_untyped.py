@@ -15,4 +15,4 @@ async def identify(cluster: Cluster, name_or_id: GroupId | str) -> tuple[GroupId
         route = await group.find()
         return group.id, (await route.connection.call("object", group.id))["class"]
 
-    return await group.insist(ask)
+    return await group.retry(ask)

@@ -112,7 +112,7 @@ class Host(Protocol):
         """The request timeout, in seconds."""
 
     @property
-    def engine(self) -> GroupScheduler:
+    def scheduler(self) -> GroupScheduler:
         """The scheduler that steps the groups."""
 
     def has_room(self) -> bool:
@@ -162,13 +162,13 @@ class Host(Protocol):
         """Return the next write sequence number."""
 
     def set_deadline(self, group_id: GroupId, deadline: Millis) -> None:
-        """Call `Driver.look` at `deadline`, replacing the group's previous deadline."""
+        """Call `Driver.poll` at `deadline`, replacing the group's previous deadline."""
 
     def watch(self, group_id: GroupId, nodes: frozenset[NodeId]) -> None:
         """Notify the group when one of `nodes` goes down or comes back. Replaces the old set."""
 
     @property
-    def due_at_pulse(self) -> set[GroupId]:
+    def due_at_heartbeat(self) -> set[GroupId]:
         """Groups add themselves to get a `tell_commits` call before the next node heartbeat."""
 
     def send(self, key: GroupKey, messages: Sequence[Message]) -> None:

@@ -287,8 +287,8 @@ class DivergenceDetector:
         if self._is_supported:
             self._compare(now)
         is_open = self._round is not None and not self._round.is_judged
-        next_look = self._round.ask_again_at if self._round is not None and is_open else self._due
-        self.deadline = min(next_look, self._repair.deadline)
+        next_poll = self._round.ask_again_at if self._round is not None and is_open else self._due
+        self.deadline = min(next_poll, self._repair.deadline)
         # A leader schedules the next round after a use. A halted replica is repaired once it has
         # restored a snapshot, which also counts as a use.
         is_idle = self._due == NEVER and not is_open

@@ -113,7 +113,7 @@ class Driver:
     __slots__ = (
         *("_agreement", "_configuration", "_deadline", "_due_at", "_due_bytes"),
         *("_due_index", "_groups", "host", "id", "_is_holding", "_is_running", "log"),
-        *("_memory_high", "_memory_low", "_next_look", "_nursery", "_receiver", "_retries"),
+        *("_memory_high", "_memory_low", "_next_poll", "_nursery", "_receiver", "_retries"),
         *("_sender", "_taken", "_stepper", "accepted", "applier", "apply", "backlog", "codec"),
         *("core", "failure", "inbox", "key", "leadership", "machine", "next_sequence"),
         *("patience", "proposals", "requests", "state_check", "stopped_members", "taker"),
@@ -194,9 +194,9 @@ class Driver:
         self._memory_low, self._memory_high = -MEMORY_STEP, MEMORY_STEP
         # When `_work` is next due, by applied index, applied bytes and time.
         self._due_index = self._due_bytes = self._due_at = 0
-        # Milliseconds from a fast-path step to `look`, which computes the exact deadline. Such a
+        # Milliseconds from a fast-path step to `poll`, which computes the exact deadline. Such a
         # step never creates an earlier deadline. A follower on the fast path has none.
-        self._next_look = NEVER
+        self._next_poll = NEVER
         self._configuration = core.configuration
         log.attach(self if listener_for is None else listener_for(self))
 
@@ -423,7 +423,7 @@ class Driver:
             await self._nursery.wait_closed()
 
     def _wake(self) -> None:
-        self.host.engine.wake(self.turn)
+        self.host.scheduler.wake(self.turn)
 
     # --- `WriteListener` --------------------------------------------------------------------------
 
@@ -437,16 +437,16 @@ class Driver:
         """Record that all writes up to `sequence` are durable. This is handled inline, without a
         step, if it only releases messages or the replica is on the fast path.
         """
-        core, engine = self.core, self.host.engine
-        has_time = core.is_steady or perf_counter() < engine.end
+        core, scheduler = self.core, self.host.scheduler
+        has_time = core.is_steady or perf_counter() < scheduler.end
         if not has_time or not self._is_running:
             self.inbox.persisted(sequence)
             return
         try:
-            if self._stepper.persisted(sequence, engine.now) and not self.inbox.is_filled:
-                if core.is_steady and perf_counter() < engine.end:
+            if self._stepper.persisted(sequence, scheduler.now) and not self.inbox.is_filled:
+                if core.is_steady and perf_counter() < scheduler.end:
                     self._stepper.finish()
-                    self._end_inline(engine.now)
+                    self._end_inline(scheduler.now)
                 else:
                     self.inbox.go_on()
         except Exception as error:  # noqa: BLE001  # any error stops only this group
@@ -456,12 +456,12 @@ class Driver:
 
     @_guarded
     def tell_commits(self, now: Millis) -> None:
-        """Add pending commit indexes to the next node heartbeat (see `Host.due_at_pulse`)."""
+        """Add pending commit indexes to the next node heartbeat (see `Host.due_at_heartbeat`)."""
         if messages := self.core.tell_commits(now):
             self.send(messages)
 
     @_guarded
-    def look(self, now: Millis) -> None:
+    def poll(self, now: Millis) -> None:
         """Handle the group's deadline. The node calls this when it expires.
 
         A busy leader's deadlines expire constantly and rarely require anything, so this schedules a
@@ -471,8 +471,8 @@ class Driver:
         has_turn = self.inbox.is_filled
         if self.core.is_steady and not has_turn:
             take(self.core, (), now)
-            if now >= self.patience.next_look:
-                self.patience.look(now)
+            if now >= self.patience.next_poll:
+                self.patience.poll(now)
             if self._stepper.has_more or not self.core.is_steady:
                 self.inbox.wake()
         deadline = self._find_deadline()
@@ -494,7 +494,7 @@ class Driver:
             self.core.deadline,
             self.backlog.deadline,
             NEVER if self._agreement is None else self._agreement.deadline,
-            self.patience.next_look,
+            self.patience.next_poll,
             self.leadership.next_retry,
         )
 
@@ -572,10 +572,10 @@ class Driver:
         ):
             self._work(now)
             self._set_deadline(self._find_deadline())
-        elif self._deadline > now + self._next_look:
-            self._set_deadline(now + self._next_look)
+        elif self._deadline > now + self._next_poll:
+            self._set_deadline(now + self._next_poll)
         if core.has_commit_to_tell:
-            self.host.due_at_pulse.add(self.id)
+            self.host.due_at_heartbeat.add(self.id)
         if log.last_index > log.commit_index and (applier.parking or applier.waiting):
             self.request_commit()
         if not self._memory_low < log.memory_bytes < self._memory_high:
@@ -628,7 +628,7 @@ class Driver:
             reason = f"node {host.node_id} was removed from group {self.id} during the request"
             self.proposals.abandon_from(core.commit_index + 1, reason)
             applier.abandon_from(core.commit_index + 1, NotLeaderError(None, reason))
-        self._next_look = (
+        self._next_poll = (
             min(host.timing.election_timeout // 2, self.patience.interval)
             if core.role is Role.LEADER
             else NEVER
@@ -636,13 +636,13 @@ class Driver:
         if core.configuration is not self._configuration:
             self._configuration = core.configuration
             host.watch(self.id, core.watched())
-        self.patience.look(now)
+        self.patience.poll(now)
         if self.leadership.next_retry != NEVER:
-            self.retries.look(now)
+            self.retries.poll(now)
         if self.leadership.waiting or self.leadership.next_retry != NEVER:
             self._due_at = 0
         else:
-            self._due_at = min(self._due_at, self.patience.next_look)
+            self._due_at = min(self._due_at, self.patience.next_poll)
 
     def work_at_next_entry(self) -> None:
         """Poll the components when the next entry is applied, even on the fast path."""

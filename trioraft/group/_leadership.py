@@ -146,7 +146,7 @@ class Leadership:
         if not self.has_stopped:
             self.leader = self.present.leader
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Wake waiting callers if there is a believed leader. Called when that may have changed."""
         if self._known is not None:
             self._known.value = _Known(self.believed, self.has_stopped)
@@ -159,7 +159,7 @@ class Leadership:
             GroupStoppedError: the replica has stopped.
         """
         changes = self._known = self._known or Observable(_Known(None))
-        self.look()
+        self.poll()
         self.waiting += 1
         try:
             if other_than is None:
@@ -191,13 +191,13 @@ class Leadership:
         for reader in self._readers:
             reader.put(self.present)
         if self.waiting:
-            self.look()
+            self.poll()
         if change.leader is None and (parking := self._driver.applier.parking) is not None:
             parking.wake_all(has_changed=False)  # their callers may find a better replica
 
     def stop(self) -> None:
         self.leader, self.has_stopped = None, True
-        self.look()
+        self.poll()
         for reader in self._readers:
             reader.stop()
 
@@ -221,10 +221,10 @@ class OutcomeResolver:
         """
         if index is None or term is None:
             return OutcomeUnknownError(reason, index, term, request_id=request_id)
-        home = LoopGuard()
+        guard = LoopGuard()
 
         async def fate() -> Fate:
-            home.check("OutcomeUnknownError.fate")
+            guard.check("OutcomeUnknownError.fate")
             return await self._find(EntryId(term, index))
 
         return OutcomeUnknownError(reason, index, term, request_id=request_id, fate=fate)
@@ -290,7 +290,7 @@ class RequestTimeouts:
         self._proposals, self._leadership = proposals, leadership
         interval = max(1, round(host.forward_timeout * 1000 / _CHECKS))
         self.interval: Final = min(interval, _CHECK_INTERVAL_MAX)
-        self.next_look: Millis = NEVER
+        self.next_poll: Millis = NEVER
         """When the next check is due, or NEVER if no caller is waiting."""
         self._uses = 0  # `Applier.uses` at the last check
 
@@ -300,19 +300,19 @@ class RequestTimeouts:
 
     def expect(self) -> None:
         """Start the periodic check, because a caller begins to wait."""
-        if self.next_look == NEVER:
-            self.next_look = self._host.now() + self.interval
+        if self.next_poll == NEVER:
+            self.next_poll = self._host.now() + self.interval
 
-    def look(self, now: Millis) -> None:
+    def poll(self, now: Millis) -> None:
         """Wake callers that wait for a leader if there is one, and time out overdue callers if a
         check is due.
         """
         if self._leadership.waiting:
-            self._leadership.look()
-        if now >= self.next_look:
+            self._leadership.poll()
+        if now >= self.next_poll:
             self._time_out(trio.current_time())
             is_awaited = self._proposals or self._core.waiting() or self._applier.has_callers
-            self.next_look = now + self.interval if is_awaited else NEVER
+            self.next_poll = now + self.interval if is_awaited else NEVER
             if is_awaited and self._uses == self._applier.uses:
                 self._host.doubt(self._group_id)
             self._uses = self._applier.uses

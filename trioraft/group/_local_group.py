@@ -34,11 +34,11 @@ QUIET: Final = "trioraft_quiet"
 class LocalGroup:
     """Implements `ObjectGroup` for a local replica, as `RemoteGroup` does for a client."""
 
-    __slots__ = ("_driver", "_group", "home")
+    __slots__ = ("_driver", "_group", "loop_guard")
 
     def __init__(self, group: RaftGroup, driver: Driver, guard: LoopGuard) -> None:
         self._group, self._driver = group, driver
-        self.home: Final = guard
+        self.loop_guard: Final = guard
 
     @property
     def id(self) -> GroupId:
@@ -58,7 +58,7 @@ class LocalGroup:
         """See `ObjectGroup.query`."""
         retries = self._driver.retries
         if level == "linearizable":
-            return retries.insist(partial(retries.query_once, question))
+            return retries.retry(partial(retries.query_once, question))
         return retries.read(partial(self.read, question, level=level))
 
     async def read_barrier(self) -> Index:
@@ -89,7 +89,7 @@ class LocalGroup:
         """See `ObjectGroup.wait`."""
         try:
             if level != "stale":
-                await self.read_barrier()  # without `insist`, which counts towards `calls_max`
+                await self.read_barrier()  # without `retry`, which counts towards `calls_max`
             attempt = await self.wait_here(question)
         except (NotLeaderError, BusyError, OutcomeUnknownError, ProposalDroppedError):
             if self._driver.core.is_removed:
@@ -138,7 +138,7 @@ class LocalGroup:
             logger.warning("group %d: %s", self.id, parking.overdue[name])
         return attempt
 
-    async def insist(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Retry the read `attempt` until it succeeds, however long the group has no leader."""
         return await self._driver.retries.read(attempt)
 
@@ -150,7 +150,7 @@ class LocalGroup:
 
     async def code_versions(self) -> dict[NodeId, int | None]:
         """Return the newest class version that each member's code supports, or None if unknown."""
-        self.home.check()
+        self.loop_guard.check()
         return await self._driver.code_versions()
 
     def time(self) -> float:

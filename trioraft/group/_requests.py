@@ -206,7 +206,7 @@ class Requests:
 
     def _put(self, kind: RequestKind, payload: bytes, token: Token) -> None:
         """Queue a request for the local core, which is the leader."""
-        if self._timeouts.next_look == NEVER:
+        if self._timeouts.next_poll == NEVER:
             self._timeouts.expect()
         if kind not in _ENTRY_KINDS:
             self._put_other(kind, payload, token)

@@ -75,7 +75,7 @@ class Retries:
     A request that is still in flight shortly after a leader change is resent to the new leader,
     because the old leader's state machine may be hung.
 
-    The queue has no timer. While it is not empty, the driver calls `look` in every step and
+    The queue has no timer. While it is not empty, the driver calls `poll` in every step and
     schedules one for `Leadership.next_retry`.
     """
 
@@ -95,7 +95,7 @@ class Retries:
         # When requests that were sent to a former leader are abandoned.
         self._overdue_at: Millis = NEVER
         self._queue: OrderedDict[Waiter, None] = OrderedDict()
-        # These two are as of the last `look`.
+        # These two are as of the last `poll`.
         self._asked = leadership.present
         self._can_be_asked = False
         # When to retry a node that denied being the leader.
@@ -142,11 +142,11 @@ class Retries:
             raise self._requests.no_leader()
 
     async def read(self, attempt: Callable[[], Awaitable[T]]) -> T:
-        """Retry the read `attempt` like `insist`, and also restart it if the leader changes."""
-        return await self.insist(partial(self._read_once, attempt))
+        """Retry the read `attempt` like `retry`, and also restart it if the leader changes."""
+        return await self.retry(partial(self._read_once, attempt))
 
     async def query_once(self, question: list[Any]) -> Any:
-        """Make one attempt at a replicated object's linearizable query, for `insist`.
+        """Make one attempt at a replicated object's linearizable query, for `retry`.
 
         On the leader, it usually waits only for the read index, and needs no cancel scope.
         """
@@ -176,7 +176,7 @@ class Retries:
             del self._in_flight[read]
         raise OutcomeUnknownError(read.reason)
 
-    async def insist(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Call `attempt`, which sends its request once, until it has a result.
 
         Raises:
@@ -207,11 +207,11 @@ class Retries:
                     await pause(self._host)
                     raise
                 refusal: RaftError = error
-            return await self._retry(attempt, refusal, asked)
+            return await self._retry_after(attempt, refusal, asked)
         finally:
             self.calls -= 1
 
-    async def _retry(
+    async def _retry_after(
         self, attempt: Callable[[], Awaitable[T]], refusal: RaftError, asked: object
     ) -> T:
         """Retry an attempt that failed with `refusal`. `asked` is its `Leadership.present`."""
@@ -283,7 +283,7 @@ class Retries:
             )
             self._leadership.next_retry = min(self._leadership.next_retry, self._overdue_at)
 
-    def look(self, now: Millis) -> None:
+    def poll(self, now: Millis) -> None:
         """Release the callers that should retry now. Called in every step while callers wait."""
         leadership, timeout = self._leadership, self._host.timing.election_timeout
         could_be_asked, self._can_be_asked = self._can_be_asked, leadership.believed is not None

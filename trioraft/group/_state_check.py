@@ -259,9 +259,9 @@ class StateCheck:
             self._release(queries)
         return encoder.seconds + _LOOP_WEIGHT * queries.seconds
 
-    async def _between_commands(self, look: Callable[[], T]) -> T:
+    async def _between_commands(self, read: Callable[[], T]) -> T:
         applier = self._driver.applier
-        request = applier.views.request(lambda _index: None, look)
+        request = applier.views.request(lambda _index: None, read)
         try:
             result: T = (await request.waiter.wait())[1]
         finally:

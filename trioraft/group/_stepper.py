@@ -191,21 +191,21 @@ class Stepper:
         """Take the core's output, if any, and carry it out."""
         core = self._core
         if core.is_steady:
-            self._carry_out_fast()
+            self._process_fast()
             return
         if core.has_ready or self._received:
-            self._carry_out(core.take_ready(self._ports.next_sequence()))
+            self._process_ready(core.take_ready(self._ports.next_sequence()))
             # The fast path does not check for loaded entries. The limits on how much is applied and
             # sent at once bound this loop.
             while self._has_loaded:
                 self._has_loaded = False
-                self._carry_out(core.take_ready(self._ports.next_sequence()))
+                self._process_ready(core.take_ready(self._ports.next_sequence()))
         elif core.log.memory_bytes > core.memory_bytes_max:
             core.trim_memory()  # entries may have become durable or committed
         core.is_steady = is_steady(core)
 
-    def _carry_out_fast(self) -> None:
-        """The fast path of `_carry_out`, for output that concerns only entries."""
+    def _process_fast(self) -> None:
+        """The fast path of `_process_ready`, for output that concerns only entries."""
         core, ports, log = self._core, self._ports, self._core.log
         entries: tuple[Entry, ...] = ()
         if log.has_unwritten:
@@ -321,7 +321,7 @@ class Stepper:
         for mismatch in ready.mismatches:
             self._ports.mismatched(mismatch)
 
-    def _carry_out(self, ready: Ready) -> None:
+    def _process_ready(self, ready: Ready) -> None:
         ports = self._ports
         for token, at in ready.accepted:
             ports.accepted(token, at)

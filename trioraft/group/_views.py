@@ -37,11 +37,11 @@ class ViewRequest:
     """A request to read the state machine between two commands."""
 
     describe: Callable[[Index], Any]
-    look: Callable[[], Any]
+    read: Callable[[], Any]
     at: Index | None
-    """The exact applied index at which to call `look`, or None for as soon as possible."""
+    """The exact applied index at which to call `read`, or None for as soon as possible."""
     waiter: Waiter = attrs.Factory(Waiter)
-    """Receives the results of `describe` and `look`, or the error that either raised."""
+    """Receives the results of `describe` and `read`, or the error that either raised."""
 
 
 class Views:
@@ -70,14 +70,14 @@ class Views:
         return view
 
     def request(
-        self, describe: Callable[[Index], Any], look: Callable[[], Any], *, at: Index | None = None
+        self, describe: Callable[[Index], Any], read: Callable[[], Any], *, at: Index | None = None
     ) -> ViewRequest:
-        """Schedule `look` between two commands and in their thread, at applied index `at` if given.
+        """Schedule `read` between two commands and in their thread, at applied index `at` if given.
 
         The request fails with `IndexPassedError` if `at` has been passed. The caller must call
         `forget` when done.
         """
-        request = ViewRequest(describe, look, at)
+        request = ViewRequest(describe, read, at)
         if self._applier.closed_error is not None:
             request.waiter.fail(self._applier.closed_error)
         else:
@@ -116,7 +116,7 @@ class Views:
                 )
                 return
             begun = perf_counter()
-            view = request.look()
+            view = request.read()
             self._applier.note_slow(
                 perf_counter() - begun, "snapshot" if request.at is None else "digest", None
             )
@@ -135,7 +135,7 @@ class Views:
     async def _take_in_thread(self, request: ViewRequest, description: Any) -> None:
         if self._applier.is_closed():
             return
-        view = await self._applier.in_thread(lambda: outcome.capture(request.look))
+        view = await self._applier.in_thread(lambda: outcome.capture(request.read))
         if self._applier.is_closed() or view is None:
             return  # `Applier.close` has already failed the request
         self.forget(request)

@@ -60,10 +60,10 @@ from ._joiner import check_joinable as check_joinable
 from ._manager import MultiRaftManager as MultiRaftManager, NodeStatus as NodeStatus
 from ._open import open_manager as open_manager, serve_manager as serve_manager
 from ._peers import PeerStatus as PeerStatus
-from .admin._monitor import Happening as Happening
+from .admin._monitor import RecordedEvent as RecordedEvent
 from .admin._report import (
     ROWS_MAX as ROWS_MAX,
-    chronicle_of as chronicle_of,
+    event_history_of as event_history_of,
     group_report as group_report,
     group_rows as group_rows,
     node_report as node_report,

@@ -207,7 +207,7 @@ class MultiRaftManager(ManagerBase, Transactor):
         self._guard.check()
         await trio.lowlevel.checkpoint()
         self._parts.hosting.startup.override()
-        self._parts.monitor.chronicle.changed()
+        self._parts.monitor.event_history.changed()
 
     async def add_group(
         self,

@@ -68,7 +68,7 @@ class Node:
         book: AddressBook,
         promise: LeasePromise,
         monitor: HealthMonitor,
-        due_at_pulse: set[GroupId],
+        due_at_heartbeat: set[GroupId],
         versions: CodeVersions,
         couriers: Couriers,
     ) -> None:
@@ -89,7 +89,7 @@ class Node:
         self.tracing: Final = given.tracing
         self.load: Final = LoadGauge()
         dispatcher = Dispatcher(transport, peers, announcer.counters, self.load)
-        self.engine: Final = GroupScheduler(clock.now, dispatcher)
+        self.scheduler: Final = GroupScheduler(clock.now, dispatcher)
         self.send = dispatcher.send
         self._log_memory = LogMemory(config.log_memory_bytes_max, self._trim)
         self.set_log_memory = self._log_memory.set
@@ -104,7 +104,7 @@ class Node:
         self.next_sequence = storage.next_sequence
         self.set_deadline = deadlines.set
         self.watch = peers.watch
-        self.due_at_pulse: Final = due_at_pulse
+        self.due_at_heartbeat: Final = due_at_heartbeat
         self.set_address = book.set
         self.loop_blocked = watch.blocked_by
         self.doubt = monitor.doubt

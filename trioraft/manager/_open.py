@@ -119,8 +119,8 @@ class NodeRuntime:
         self._book = AddressBook(given, peer_records, peers=self._peers, nursery=providers)
         stores = KnownStores(peer_records, providers, given.announcer)
         self.joiner = Joiner(given, join, self._book, stores, self._peers, self._has_leader)
-        due_at_pulse = set[GroupId]()
-        self._monitor = HealthMonitor(self._hosting, due_at_pulse, given.announcer)
+        due_at_heartbeat = set[GroupId]()
+        self._monitor = HealthMonitor(self._hosting, due_at_heartbeat, given.announcer)
         self._census = Census(given, self._hosting, self._peers, self._monitor)
         self._usage = GroupUsage(given, self._hosting, self._monitor)
         self._node = Node(
@@ -134,7 +134,7 @@ class NodeRuntime:
             book=self._book,
             promise=self._promise,
             monitor=self._monitor,
-            due_at_pulse=due_at_pulse,
+            due_at_heartbeat=due_at_heartbeat,
             versions=versions,
             couriers=self._couriers,
         )
@@ -147,7 +147,7 @@ class NodeRuntime:
             joiner=self.joiner,
             book=self._book,
             clock=self._clock,
-            engine=self._node.engine,
+            scheduler=self._node.scheduler,
             snapshot_traffic=self._node.snapshot_traffic,
             versions=versions,
             census=self._census,
@@ -210,8 +210,8 @@ class NodeRuntime:
     ) -> None:
         start = self._providers.start
         warn_of_low_limit(len(self._peers))
-        self._providers.start_soon(self._node.engine.run)
-        self._given.storage.confirm_within(self._node.engine)
+        self._providers.start_soon(self._node.scheduler.run)
+        self._given.storage.confirm_within(self._node.scheduler)
         await start(self._given.storage.serve)
         await self._promise.allow(self._given.group_config)
         self._providers.start_soon(self._promise.expire)
@@ -243,7 +243,7 @@ class NodeRuntime:
         await run_ticker(
             self._clock,
             deadlines=self._deadlines,
-            elections=Elections(self._node.engine),
+            elections=Elections(self._node.scheduler),
             alarm=self._alarm,
             watch=self._watch,
             disk=DiskWatch(self._given.storage, self._given.announcer),
@@ -252,7 +252,7 @@ class NodeRuntime:
             waking=self._router.waking,
             forwards=self._forwards,
             groups=self._running,
-            due_at_pulse=self._node.due_at_pulse,
+            due_at_heartbeat=self._node.due_at_heartbeat,
         )
 
     async def transfer_before_shutdown(self) -> None:

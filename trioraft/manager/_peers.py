@@ -11,7 +11,7 @@ Two nodes exchange one heartbeat (`Pulse`) per interval for all groups that they
 - A line is repeated until a heartbeat that carried it is echoed. Each heartbeat thus holds all
   changes since `base`, the last acknowledged one, and idle nodes exchange no lines.
 - Just before each heartbeat, leaders add the commit indexes that their followers lack
-  (`Host.due_at_pulse`).
+  (`Host.due_at_heartbeat`).
 - When the sender restarts, the receiver detaches all its groups from it. When the receiver
   restarts, the sender repeats all current attachments. A receiver that detects a gap forgets
   everything and echoes 0.

@@ -105,7 +105,7 @@ class Router:
         book: AddressBook,
         joiner: Joiner,
         clock: NodeClock,
-        engine: GroupScheduler,
+        scheduler: GroupScheduler,
         snapshot_traffic: NodeSnapshotTraffic,
         versions: CodeVersions,
         census: Census,
@@ -123,7 +123,7 @@ class Router:
         self._peers, self._forwards, self._stores, self._book = peers, forwards, stores, book
         self._transport, self._joiner = given.transport, joiner
         self._announcer, self._counters = given.announcer, given.announcer.counters
-        self._now, self._engine = clock.now, engine
+        self._now, self._scheduler = clock.now, scheduler
         self._snapshot_traffic, self._versions = snapshot_traffic, versions
         self._seen: dict[NodeId, SeenRequests] = {}
         self._tracing = given.tracing
@@ -213,7 +213,7 @@ class Router:
             self._route_unverified(peer, envelopes)
             return
         self._load.record(envelopes)
-        with self._engine as (now, end):
+        with self._scheduler as (now, end):
             self._route(peer, envelopes, now, end)
 
     def _route(self, peer: NodeId, envelopes: Sequence[Envelope], now: Millis, end: float) -> None:
@@ -289,7 +289,7 @@ class Router:
     def pulse(self, peer: NodeId, pulse: Pulse) -> None:
         if peer not in self._stores.known:
             return
-        with self._engine as (now, end):
+        with self._scheduler as (now, end):
             for line in self._peers.receive(peer, pulse, now):
                 group_id = line.group.group_id
                 if group_id in self._groups and group_id not in self.waking:

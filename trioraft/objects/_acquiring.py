@@ -144,8 +144,8 @@ class _Request:
         calls = self._places._trioraft
         if calls.level < LINE_LEVEL:  # a new client or replica does not know the level yet
             group = calls.check("hold")
-            group.home.check(f"{type(self._places).__name__}.hold")
-            await group.insist(group.read_barrier)
+            group.loop_guard.check(f"{type(self._places).__name__}.hold")
+            await group.retry(group.read_barrier)
         if calls.level < LINE_LEVEL:
             taken = await self._wait_unordered(until_level=LINE_LEVEL)
             if taken is not None or calls.level < LINE_LEVEL:
@@ -176,28 +176,28 @@ class _Request:
 
     async def _wait_in_line(self) -> tuple[float, Grant] | Literal[False] | None:
         """Return None at the deadline, and False if the object has no room for this caller."""
-        places, chores = self._places, None
+        places, actions = self._places, None
         # Even the shortest timeout allows one check, because the holder may be overdue.
         waits = self._deadline == math.inf
         while True:
             sent = trio.current_time()
             taken = await places._trioraft_acquire(
-                self._name, self._owner, self.key, self._ttl, self._joins, chores
+                self._name, self._owner, self.key, self._ttl, self._joins, actions
             )
             self._has_response = True
             if taken is False:
                 return False
             if taken is not True and (secured := await self._secure(sent, taken)):
                 return secured
-            chores = None if waits else await self._next_chores(waits=False)
+            actions = None if waits else await self._next_actions(waits=False)
             waits = True
-            if chores is None and trio.current_time() < self._deadline:
+            if actions is None and trio.current_time() < self._deadline:
                 with trio.move_on_at(self._deadline):
-                    chores = await self._next_chores(waits=True)
-            if chores is None:
+                    actions = await self._next_actions(waits=True)
+            if actions is None:
                 return None
 
-    async def _next_chores(self, *, waits: bool) -> dict[str, Any] | None:
+    async def _next_actions(self, *, waits: bool) -> dict[str, Any] | None:
         """Answer roll calls until there is a reason to send a command."""
         places, callers = self._places, self.callers
         while isinstance(turn := await places._trioraft_turn(self._name, self.key, waits), int):

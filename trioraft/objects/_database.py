@@ -291,7 +291,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
         *Cancellation:* the import happens completely or not at all. The pieces of an unfinished one
         take disk space until the next import or `vacuum`.
         """
-        self._trioraft.check("import_file").home.check(f"{type(self).__name__}.import_file")
+        self._trioraft.check("import_file").loop_guard.check(f"{type(self).__name__}.import_file")
         source, token = absolute_path(path, "the file to import"), secrets.token_hex(8)
         check_flag("replace", replace)
         with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
@@ -319,9 +319,9 @@ class ReplicatedDatabase(Replicated, is_base=True):
         *Cancellation:* waits until the copy is complete, if it has begun.
         """
         group, database = self._trioraft.check("copy_to"), self._trioraft_database
-        group.home.check(f"{type(self).__name__}.copy_to")
+        group.loop_guard.check(f"{type(self).__name__}.copy_to")
         target = absolute_path(path, "the path of the copy")
-        await group.insist(group.read_barrier)
+        await group.retry(group.read_barrier)
         await trio.to_thread.run_sync(database.copy_to, target)
 
     @of_library(2)

@@ -8,7 +8,7 @@ about to be evicted, or when an offer stays unclaimed. Live waiters answer, and 
 other tickets at once. A waiter that was only slow joins again at the end.
 
 Commands cannot read a monotonic clock. A query therefore works out what is due from `Ages`, and
-its caller passes that to a command as `Chores`, with the stamps that it is based on.
+its caller passes that to a command as `DueActions`, with the stamps that it is based on.
 
 Clients without tickets, which use `_Places._take`, share the ticket with the key `SHARED`.
 """
@@ -81,7 +81,7 @@ class Line(TypedDict):
     """The log time of the last change or renewal. Used only to make room for new tickets."""
 
 
-class Chores(NamedTuple):
+class DueActions(NamedTuple):
     """What is due for a name. It is sent as a dict."""
 
     overdue: list[tuple[int, int]]
@@ -95,11 +95,11 @@ class Chores(NamedTuple):
 
 
 def check_chores(chores: Any) -> None:
-    """Raise `ConfigError` unless these are packed `Chores`, or None."""
+    """Raise `ConfigError` unless these are packed `DueActions`, or None."""
     if chores is None:
         return
-    if type(chores) is not dict or chores.keys() != {*Chores._fields}:
-        raise ConfigError(f"chores must have the fields {', '.join(Chores._fields)}")
+    if type(chores) is not dict or chores.keys() != {*DueActions._fields}:
+        raise ConfigError(f"chores must have the fields {', '.join(DueActions._fields)}")
     check_seconds("a roll call", chores["seconds"], 0, _TTL_MAX)
 
 
@@ -329,21 +329,21 @@ class WithLines(Replicated, is_base=True):
         if (ticket := line["tickets"].get(key)) is not None:
             line["tickets"][key] = tuple(Ticket(*ticket)._replace(confirmed=self.context.index))
 
-    def _trioraft_tend(self, name: str, line: Line, chores: Chores) -> bool:
+    def _trioraft_tend(self, name: str, line: Line, actions: DueActions) -> bool:
         """Carry out an action, unless another command was faster. Return whether it was done."""
         index, is_open = self.context.index, bool(line["roll_seconds"])
-        if chores.action == SKIP:
-            if is_due := line["offer"] == chores.offer and SHARED in first(line, 1):
+        if actions.action == SKIP:
+            if is_due := line["offer"] == actions.offer and SHARED in first(line, 1):
                 self._trioraft_drop(name, [SHARED])
             return is_due
-        if line["roll"] != chores.roll or is_open != (chores.action == CLOSE):
+        if line["roll"] != actions.roll or is_open != (actions.action == CLOSE):
             return False
         if is_open:
             # A new offer, because the first waiter may have answered and then died.
             line["roll_seconds"], line["offer"] = 0.0, 0
             self._trioraft_drop(name, [key for key in line["tickets"] if is_absent(line, key)])
         else:
-            line["roll"], line["roll_seconds"] = index, chores.seconds
+            line["roll"], line["roll_seconds"] = index, actions.seconds
             self._trioraft_ages().note((name, ROLL), index)
             self._trioraft.notify(index, roll_topic(name))
         return True

@@ -502,7 +502,7 @@ async def _require_level(store: Map[Any], name: str) -> None:
     calls = store._trioraft
     if calls.level < LEVEL:
         group = calls.check(name)
-        group.home.check(name)
+        group.loop_guard.check(name)
         await calls.require_level(group, LEVEL, name)
 
 

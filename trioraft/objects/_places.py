@@ -41,7 +41,7 @@ from ._lines import (
     OFFER,
     OVERTAKE,
     SHARED,
-    Chores,
+    DueActions,
     Holder,
     Stall,
     Ticket,
@@ -143,7 +143,7 @@ class _Places(WithLines):
 
         Args:
             joins: take a ticket, unless the caller has one.
-            chores: what `_trioraft_turn` found to be due.
+            chores: the `DueActions` that `_trioraft_turn` found. The name is in the log.
         """
         overtakes = False
         if (line := self._trioraft_line(name)) is not None:
@@ -153,7 +153,7 @@ class _Places(WithLines):
                 self._trioraft_drop(name, [SHARED])
                 self._trioraft_settle(name)
         if chores is not None:
-            overtakes = self._trioraft_do(name, key, Chores(**chores))
+            overtakes = self._trioraft_do(name, key, DueActions(**chores))
         if self._trioraft_is_full(name):
             return False
         if overtakes or self._trioraft_is_next(name, key):
@@ -164,14 +164,14 @@ class _Places(WithLines):
             return True
         return self._trioraft_enqueue(name, key, owner, ttl) is not None
 
-    def _trioraft_do(self, name: str, key: int, chores: Chores) -> bool:
-        """Carry out the chores that are still due. Return whether the caller may overtake."""
-        evicted = [at for at, stamp in chores.overdue if self._trioraft_evict(name, at, stamp)]
+    def _trioraft_do(self, name: str, key: int, actions: DueActions) -> bool:
+        """Carry out the actions that are still due. Return whether the caller may overtake."""
+        evicted = [at for at, stamp in actions.overdue if self._trioraft_evict(name, at, stamp)]
         line, overtakes = self._trioraft_line(name), False
-        if line is not None and chores.action:
-            is_stalled = bool(evicted) or 0 < chores.offer == line["offer"]
-            is_done = self._trioraft_tend(name, line, chores)
-            overtakes = is_done and is_stalled and chores.action == OVERTAKE
+        if line is not None and actions.action:
+            is_stalled = bool(evicted) or 0 < actions.offer == line["offer"]
+            is_done = self._trioraft_tend(name, line, actions)
+            overtakes = is_done and is_stalled and actions.action == OVERTAKE
             self._trioraft_confirm(line, key)
         self._trioraft_settle(name)
         return overtakes and self._trioraft_free(name) > 0
@@ -282,7 +282,7 @@ class _Places(WithLines):
     @of_library(LINE_LEVEL, is_operation=False)
     @query
     def _trioraft_turn(self, name: str, key: int, waits: bool) -> dict[str, Any] | int | None:
-        """Return what a caller must do: `Chores` to pass to `_trioraft_acquire`, which are empty if
+        """Return what a caller must do: `DueActions` for `_trioraft_acquire`, which are empty if
         it only has to claim a slot or join again; or the index of a roll call to answer.
 
         Args:
@@ -291,21 +291,21 @@ class _Places(WithLines):
         line = self._trioraft_line(name)
         has_ticket = line is not None and key in line["tickets"]
         if self._trioraft_is_next(name, key) or (waits and not has_ticket):
-            return Chores([])._asdict()
+            return DueActions([])._asdict()
         if line is not None and has_ticket and line["roll_seconds"] and is_absent(line, key):
             return line["roll"]
         leases = [*self._trioraft_leases(name)]
-        chores = Chores([(place, holder.stamp) for place, holder, left in leases if left <= 0])
+        actions = DueActions([(place, holder.stamp) for place, holder, left in leases if left <= 0])
         timeout = min((left for _, _, left in leases), default=LEASE_MAX)
         if line is not None:
             stalls = [Stall(one.stamp, left, answer_seconds(one.ttl)) for _, one, left in leases]
             action, seconds = plan(self._trioraft_ages(), name, line, key, stalls)
             if action:
-                chores = Chores(chores.overdue, action, line["roll"], line["offer"], seconds)
+                actions = DueActions(actions.overdue, action, line["roll"], line["offer"], seconds)
             else:
                 timeout = min(timeout, seconds)
-        if chores.overdue or chores.action:
-            return chores._asdict()
+        if actions.overdue or actions.action:
+            return actions._asdict()
         if not waits:
             return None
         timeout += _TIMER_SLACK

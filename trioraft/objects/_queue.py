@@ -350,7 +350,7 @@ class Queue(WithQuota, Generic[V]):
         ahead: float | None = None
         while True:
             due = await self._next_due()
-            await group.insist(group.read_barrier)  # refreshes the level
+            await group.retry(group.read_barrier)  # refreshes the level
             if calls.level >= _LINE_LEVEL:
                 return None
             sent = trio.current_time()

@@ -124,7 +124,7 @@ class Watch(Generic[V]):
             self._origin = replica._version, *end
             return
         with suppress(RuntimeError):  # called outside the event loop
-            calls.group.home.check()
+            calls.group.loop_guard.check()
             task = trio.lowlevel.spawn_system_task(self._ask_origin, asked := trio.Event())
             self._asked = calls.prior_reads[task] = asked
 
@@ -140,7 +140,7 @@ class Watch(Generic[V]):
             group = calls.check("watch")
             await group.locate(is_fresh=False)
             if not calls.level:
-                await group.insist(group.read_barrier)
+                await group.retry(group.read_barrier)
             # A stale read needs no quorum, so the writes of others rarely overtake it.
             if calls.level >= LEVEL and not isinstance(group, LocalGroup):
                 self._after = await self._ask("version", {})
@@ -199,10 +199,10 @@ class Watch(Generic[V]):
     async def _ask(self, name: str, arguments: dict[str, Any]) -> Any:
         """Run one round of a query. Return its result, or None if it has none yet."""
         group = self._map._trioraft.check("watch")
-        group.home.check("Map.watch")
+        group.loop_guard.check("Map.watch")
         answer = await group.wait([name, arguments], "stale")
         if answer is None:
-            await self._with_leader(partial(group.insist, group.read_barrier))
+            await self._with_leader(partial(group.retry, group.read_barrier))
         if answer is None or is_waiting(answer):
             return None
         return open_answer(answer, self._map.declared_errors, "Map.watch", group.id)

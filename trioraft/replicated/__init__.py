@@ -9,7 +9,7 @@ The path of a command, ``await counter.add(5)``:
 1. `Command` checks that the object is in a group and that the arguments match the signature.
 2. `Calls.propose` selects the method body for the version in use, and packs the arguments into a
    `Call`.
-3. `Calls.carry_out` proposes the call through a session, which retries it and lets the group
+3. `Calls.submit` proposes the call through a session, which retries it and lets the group
    deduplicate it. `CallCodec` encodes the log entry.
 4. Once the entry is committed, `Replicated.apply` runs the body on every replica.
 5. The return value or exception is encoded as bytes.

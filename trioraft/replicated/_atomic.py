@@ -198,7 +198,7 @@ async def _is_outdated(packed: _Packed) -> bool:
     if packed.call.version in (QUERY_STEP, method.newest):
         return False
     group = _group_of(calls)
-    await group.insist(group.read_barrier)
+    await group.retry(group.read_barrier)
     return method.in_use(calls.version) != packed.call.version
 
 

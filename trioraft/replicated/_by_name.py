@@ -59,7 +59,7 @@ async def call_by_name(
     else:
         if prepared["fields"]:
             await calls.check_fields(group, arguments, prepared["fields"], method)
-        answer = await calls.carry_out(group, Call(name, prepared["version"], arguments))
+        answer = await calls.submit(group, Call(name, prepared["version"], arguments))
     return open_answer(answer, declared, method, group.id)
 
 

@@ -76,14 +76,14 @@ class ObjectGroup(Protocol):
     def id(self) -> GroupId: ...
 
     @property
-    def home(self) -> LoopGuard: ...
+    def loop_guard(self) -> LoopGuard: ...
 
     def begin_session(self) -> Session: ...
 
     async def locate(self, *, is_fresh: bool) -> None:
         """Learn the group's `id`. If `is_fresh`, ask a node even if the group is known."""
 
-    async def insist(self, attempt: Callable[[], Awaitable[R]]) -> R: ...
+    async def retry(self, attempt: Callable[[], Awaitable[R]]) -> R: ...
 
     async def read(self, query: Any, *, level: ReadLevel) -> Any: ...
 
@@ -304,7 +304,7 @@ class Calls:
     ) -> Any:
         """Execute a command and return its result. `Replicated` lists the errors."""
         group = self.group or self.check(method.name)
-        group.home.check(method.body.name)
+        group.loop_guard.check(method.body.name)
         # The common case avoids the cost of another coroutine.
         is_ready = EXCHANGE_LEVEL <= self.level >= method.feature_level
         call = self._fit(method, args, kwargs) if is_ready else None
@@ -312,17 +312,17 @@ class Calls:
             call = await self.pack_command(group, method, args, kwargs)
         elif has_typed(call.arguments):
             await self._admit(group, call, method.body.name)
-        answer = await self.carry_out(group, call)
+        answer = await self.submit(group, call)
         while call.version < method.newest and is_unknown(answer):
             # A migration overtook the call, so it did not run. Retry with the body now in use.
-            await group.insist(group.read_barrier)
+            await group.retry(group.read_barrier)
             newer = self._fit(method, args, kwargs)
             if newer is None or newer.version == call.version:
                 break
             call = newer
             if has_typed(call.arguments):
                 await self._admit(group, call, method.body.name)
-            answer = await self.carry_out(group, call)
+            answer = await self.submit(group, call)
         declared, body = self._machine.declared_errors, method.bodies[call.version]
         try:
             return open_answer(answer, declared, method.body.name, group.id, body)
@@ -348,7 +348,7 @@ class Calls:
         call = self._fit(method, args, kwargs)
         if call is None:
             # A replica that has just started may not know the version in use yet.
-            await group.insist(group.read_barrier)
+            await group.retry(group.read_barrier)
             call = self._fit(method, args, kwargs)
         if call is None:
             text = (
@@ -408,9 +408,9 @@ class Calls:
         if extend and (covers(self.fields, own) or covers(self._learned_fields, own)):
             return
         call = Call(UPGRADE, 1, {FIELDS: pack(own, "the fields"), EXTEND: extend})
-        while True:  # noqa: ASYNC913  # `carry_out` is a checkpoint
+        while True:  # noqa: ASYNC913  # `submit` is a checkpoint
             with suppress(ResultError):  # lost, and too large to cache; the entry is idempotent
-                answer = await self.carry_out(group, call)
+                answer = await self.submit(group, call)
                 break
         self._learned_fields = open_answer(answer, (), "upgrade", group.id)
 
@@ -427,7 +427,7 @@ class Calls:
             if self.level >= level:
                 break
             await trio.sleep(_LEVEL_INTERVAL if attempt else 0)
-            await group.insist(group.read_barrier)
+            await group.retry(group.read_barrier)
         return self.level >= level
 
     async def require_level(
@@ -460,7 +460,7 @@ class Calls:
             )
             error.args = (f"{error} ({hint})",)
 
-    async def carry_out(self, group: ObjectGroup, call: Call) -> bytes:
+    async def submit(self, group: ObjectGroup, call: Call) -> bytes:
         """Apply a command exactly once, and return its encoded result.
 
         All commands of this object share one session. If it has expired, commands that are known
@@ -516,7 +516,7 @@ class Calls:
     ) -> Any:
         """Execute a query and return its result."""
         group = self.group or self.check(method.name)
-        group.home.check(method.body.name)
+        group.loop_guard.check(method.body.name)
         arguments = method.body.pack(args, kwargs)
         if method.feature_level > self.level:
             await self.require_level(group, method.feature_level, method.body.name)

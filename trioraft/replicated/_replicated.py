@@ -263,7 +263,7 @@ class Replicated(StateMachine):
         if own := fields_in_code(type(self)):
             calls, group = self._trioraft, self._trioraft.check("upgrade")
             if calls.level < TYPED_LEVEL:
-                await group.insist(group.read_barrier)
+                await group.retry(group.read_barrier)
             if calls.level >= TYPED_LEVEL:  # below it, no fields are recorded yet
                 await calls.send_fields(group, own, extend=True)
         return version
@@ -296,7 +296,7 @@ class Replicated(StateMachine):
         *Cancellation:* has no side effects.
         """
         group = self._trioraft.check("wait_change")
-        group.home.check(f"{type(self).__name__}.wait_change")
+        group.loop_guard.check(f"{type(self).__name__}.wait_change")
         if type(after) is not int or after < 0:
             raise ConfigError(f"a log index must be a non-negative integer, not {repr_of(after)}")
         return await group.wait_applied(after + 1)

@@ -40,10 +40,10 @@ async def upgrade_to(machine: Replicated, version: int, *, force: bool) -> int:
     """Raise the version in use to `version`; see `Replicated.upgrade`."""
     calls, name = machine._trioraft, type(machine).__name__
     group = calls.check("upgrade")
-    group.home.check(f"{name}.upgrade")
+    group.loop_guard.check(f"{name}.upgrade")
     if calls.version < version:
         # The caller's view of the version and of the membership may be stale.
-        await group.insist(group.read_barrier)
+        await group.retry(group.read_barrier)
     if calls.version >= version:
         await trio.lowlevel.checkpoint()
         return calls.version
@@ -53,7 +53,7 @@ async def upgrade_to(machine: Replicated, version: int, *, force: bool) -> int:
             await calls.require_level(group, level, f"{name}.upgrade")
 
     async def propose(**arguments: bool) -> int:
-        answer = await calls.carry_out(group, Call(UPGRADE, version, arguments))
+        answer = await calls.submit(group, Call(UPGRADE, version, arguments))
         reached: int = open_answer(answer, machine.declared_errors, "upgrade", group.id)
         return reached
 

@@ -127,9 +127,9 @@ class Rounds:
             if searches == self._searches:
                 self._failure = None
                 try:
-                    await group.insist(group.read_barrier)
+                    await group.retry(group.read_barrier)
                 except BusyError:
-                    pass  # other calls use up `calls_max`; `insist` has paused
+                    pass  # other calls use up `calls_max`; `retry` has paused
                 except RaftError as error:
                     self._failure = error
                 self._searches += 1

@@ -60,7 +60,7 @@ class Asking(Protocol):
 
     async def ask(self, payload: bytes) -> Any: ...
 
-    async def insist(self, attempt: Callable[[], Awaitable[T]]) -> T: ...
+    async def retry(self, attempt: Callable[[], Awaitable[T]]) -> T: ...
 
 
 CLAIMS: Final = 64
@@ -173,7 +173,7 @@ class Session:
                 self._reproposed.add(sequence)
         self._in_flight.add(sequence)
         try:
-            answer = await self._retries.insist(partial(self._ask_once, sequence, payload))
+            answer = await self._retries.retry(partial(self._ask_once, sequence, payload))
             size = len(answer) if type(answer) is bytes else _size(answer)
             if size > self._answer_bytes or self._answer_bytes > _SMALL:
                 self._fit_window(size)

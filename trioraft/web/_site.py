@@ -37,9 +37,9 @@ from .._types import NodeId
 from ..group import Trouble
 from ..manager import (
     ROWS_MAX,
-    Happening,
     MultiRaftManager,
-    chronicle_of,
+    RecordedEvent,
+    event_history_of,
     group_report,
     group_rows,
     node_report,
@@ -225,12 +225,12 @@ class Site:
         """Return when the next report is due, given the time and event-history version of the last
         one. New events shorten the interval.
         """
-        has_news = chronicle_of(self.manager).version != version
+        has_news = event_history_of(self.manager).version != version
         return last + (_INTERVAL_AFTER_EVENT if has_news else REPORT_INTERVAL)
 
     def report(self) -> bytes:
         """Return the node's report as JSON, cached until `next_report_at`."""
-        now, version = trio.current_time(), chronicle_of(self.manager).version
+        now, version = trio.current_time(), event_history_of(self.manager).version
         if now >= self.next_report_at(self._reported_at, self._version):
             report = node_report(self.manager)
             for node in report["nodes"]:
@@ -315,10 +315,10 @@ class EventStream:
 
     def __init__(self, site: Site, last_id: str, *, with_report: bool) -> None:
         self._site, self._with_report = site, with_report
-        self._chronicle = chronicle_of(site.manager)
+        self._event_history = event_history_of(site.manager)
         self._incarnation = site.manager.identity.incarnation
         incarnation, _, text = last_id.partition("-")
-        last, seen, number = self._chronicle.last, 0, _parse_int(text)
+        last, seen, number = self._event_history.last, 0, _parse_int(text)
         if number is not None and incarnation == str(self._incarnation):
             seen = min(number, last)
         self._seen = max(seen, last - (self.LATEST if number is None else self.MISSED_MAX))
@@ -339,11 +339,11 @@ class EventStream:
         """
         await trio.lowlevel.checkpoint()
         while True:
-            now, version = trio.current_time(), self._chronicle.version
+            now, version = trio.current_time(), self._event_history.version
             # Browsers reconnect after `retry` milliseconds.
             pieces = [] if self._silent_until else [b"retry: 1000\n\n"]
-            pieces += map(self._encode, self._chronicle.after(self._seen))
-            self._seen = self._chronicle.last
+            pieces += map(self._encode, self._event_history.after(self._seen))
+            self._seen = self._event_history.last
             due = self._silent_until
             if self._with_report:
                 due = self._site.next_report_at(self._reported_at, self._version)
@@ -356,9 +356,9 @@ class EventStream:
                 self._silent_until = now + self._KEEP_ALIVE_SECONDS
                 return b"".join(pieces)
             with trio.move_on_at(due):
-                await self._chronicle.wait(version)
+                await self._event_history.wait(version)
 
-    def _encode(self, event: Happening) -> bytes:
+    def _encode(self, event: RecordedEvent) -> bytes:
         data = json.dumps(attrs.asdict(event), separators=(",", ":"))
         return f"id: {self._incarnation}-{event.number}\ndata: {data}\n\n".encode()
 

@@ -68,7 +68,8 @@ class Program:
 
     async def _hold(self, seconds: float) -> None:
         calls, arguments = self.second._trioraft, {"id": 1, "seconds": seconds}
-        await calls.carry_out(calls.group, tr.replicated.Call("trioraft/hold", 1, arguments))
+        submit = getattr(calls, "submit", None) or calls.carry_out  # its name in d51722c2
+        await submit(calls.group, tr.replicated.Call("trioraft/hold", 1, arguments))
 
 
 async def serve(host: Any, accounts: list[Any], groups: list[Any]) -> None:

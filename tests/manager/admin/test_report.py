@@ -318,18 +318,18 @@ async def test_thousands_of_suspect_groups_are_polled_in_time(
 async def test_a_burst_of_events_is_summarized(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    chronicle = EventHistory()
+    event_history = EventHistory()
     for group_id in range(1000):
-        chronicle.put(RoleChanged(group_id, trioraft.Role.FOLLOWER, 1, 2))
-    chronicle.put(PeerLiveness(2, False))
-    assert [event.kind for event in chronicle.after(9)] == ["RoleChanged", "PeerLiveness"]
+        event_history.put(RoleChanged(group_id, trioraft.Role.FOLLOWER, 1, 2))
+    event_history.put(PeerLiveness(2, False))
+    assert [event.kind for event in event_history.after(9)] == ["RoleChanged", "PeerLiveness"]
     await trio.sleep(1)
-    assert chronicle.has_rest
-    chronicle.flush()
-    (last,) = chronicle.after(11)
+    assert event_history.has_rest
+    event_history.flush()
+    (last,) = event_history.after(11)
     assert last.text == "group 999: follower in term 1, led by node 2 (989 more like it)"
-    assert not chronicle.has_rest
-    assert chronicle.after(12) == []
+    assert not event_history.has_rest
+    assert event_history.after(12) == []
 
 
 async def test_snapshot_transfer_progress_is_reported(

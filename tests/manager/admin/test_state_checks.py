@@ -228,7 +228,7 @@ async def test_idle_groups_are_not_checked_even_with_a_warning(
         calls = list[str]()
         with monkeypatch.context() as patch:
             for owner, name in (
-                (StateChecker, "look"),
+                (StateChecker, "poll"),
                 (StateCheck, "run"),
                 (HealthMonitor, "_poll_batch"),
             ):

@@ -113,7 +113,7 @@ async def read_exchange(manager: MultiRaftManager, group_id: GroupId) -> dict[st
     await group.read_barrier()
     if not isinstance(group.machine, Replicated):
         return {"accepted": b"", "peers": []}  # it has the id of a deleted peer
-    return await Replica(driver_of(group)).look(partial(_summarize, group.key))
+    return await Replica(driver_of(group)).inspect(partial(_summarize, group.key))
 
 
 def _summarize(key: GroupKey, exchange: Exchange) -> dict[str, Any]:

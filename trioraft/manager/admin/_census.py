@@ -279,7 +279,7 @@ class Census:
                 accounts[peer] = _guess(directory, peer) if message else _Account(0, {})
         before, self.lost = self.lost, _find_lost(directory, accounts)
         if len(before) != len(self.lost):
-            self._monitor.chronicle.changed()
+            self._monitor.event_history.changed()
 
 
 def _guess(directory: Directory, node_id: NodeId) -> _Account:

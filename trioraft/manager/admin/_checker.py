@@ -116,7 +116,7 @@ class StateChecker(Instrument):
         self._used[driver] = None
         self._has_uses.set()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Collect warnings from recently used groups, and queue their state checks."""
         for driver in list(islice(self._used, _GROUPS_MAX)):
             del self._used[driver]
@@ -149,7 +149,7 @@ class StateChecker(Instrument):
                     self._has_uses = trio.Event()
                     await self._has_uses.wait()
                 await trio.sleep(INTERVAL)
-                self.look()
+                self.poll()
 
     async def _serve(self, queue: _Queue, seconds_max: float) -> None:
         while True:

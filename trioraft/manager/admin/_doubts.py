@@ -59,7 +59,7 @@ async def _read(driver: Driver, read: Callable[[Exchange], T]) -> T | None:
     if not driver.machine._trioraft_has_exchange():
         return None
     with trio.move_on_after(_VIEW_SECONDS):
-        return await Replica(driver).look(read)
+        return await Replica(driver).inspect(read)
     raise BusyError(f"the state machine of group {driver.id} is busy: run `trioraft explain`")
 
 

@@ -67,7 +67,7 @@ _WATCHED_SECONDS: Final = 15.0
 
 
 @attrs.frozen
-class Happening:
+class RecordedEvent:
     """An event in the form that ``/events`` serves."""
 
     number: int
@@ -104,7 +104,7 @@ class EventHistory:
         self.last = 0
         """The number of the latest event."""
         self._version = Observable(0)
-        self._kept: deque[Happening] = deque(maxlen=self.KEPT)
+        self._kept: deque[RecordedEvent] = deque(maxlen=self.KEPT)
         self._bursts: dict[type[Event], _Burst] = {}
 
     @property
@@ -140,7 +140,7 @@ class EventHistory:
     def _write(self, event: Event, more: int = 0) -> None:
         self.last += 1
         self._kept.append(
-            Happening(
+            RecordedEvent(
                 self.last,
                 time.time(),
                 logging.getLevelName(level_of(event)).lower(),
@@ -156,7 +156,7 @@ class EventHistory:
         """Wake the readers, because the report has changed."""
         self._version.value += 1
 
-    def after(self, number: int) -> list[Happening]:
+    def after(self, number: int) -> list[RecordedEvent]:
         """Return the retained events after `number`, oldest first."""
         unseen = min(self.last - number, len(self._kept))
         return list(islice(self._kept, len(self._kept) - unseen, None)) if unseen > 0 else []
@@ -249,7 +249,7 @@ class HealthMonitor(Instrument):
         """`busy` is a live view of the groups that this node leads and that just committed."""
         self._hosting, self._busy, self._announcer = hosting, busy, announcer
         announcer.add(self)
-        self.chronicle: Final = EventHistory()
+        self.event_history: Final = EventHistory()
         self.stages: Final = WriteLatency()
         self.troubled: Final[dict[GroupId, GroupProblem]] = {}
         self.leading: Final[Counter[NodeId]] = Counter()
@@ -306,8 +306,8 @@ class HealthMonitor(Instrument):
             group_id: GroupId | None = getattr(event, "group_id", None)
             if group_id is not None:
                 self.doubt(group_id)
-        self.chronicle.put(event)
-        if self.chronicle.has_rest:
+        self.event_history.put(event)
+        if self.event_history.has_rest:
             self._called.set()
 
     def group_stopped(self, group_id: GroupId) -> None:
@@ -330,11 +330,11 @@ class HealthMonitor(Instrument):
         """Poll the suspect groups until cancelled."""
         while True:
             self._called = trio.Event()
-            if not (self._suspects or self.chronicle.has_rest):
+            if not (self._suspects or self.event_history.has_rest):
                 await self._called.wait()
             await trio.sleep(_INTERVAL)
             with self.logging_errors():
-                self.chronicle.flush()
+                self.event_history.flush()
                 self._poll_batch()
 
     async def sample_busy_groups(self) -> None:
@@ -391,4 +391,4 @@ class HealthMonitor(Instrument):
                 self._suspects.discard(group_id)
                 self._warned.add(group_id)
         if len(self.troubled) != before:
-            self.chronicle.changed()
+            self.event_history.changed()

@@ -65,7 +65,7 @@ def node_report(manager: MultiRaftManager) -> Report:
     """Return a node's health, problems and statistics."""
     parts = parts_of(manager)
     monitor, hosting, storage = parts.monitor, parts.hosting, parts.storage
-    hosting.checker.look()
+    hosting.checker.poll()
     pending = hosting.checker.pending.report()
     monitor.watch()
     parts.census.update()
@@ -141,7 +141,7 @@ def node_report(manager: MultiRaftManager) -> Report:
             for move in parts.node.snapshot_traffic.moves()
         ],
         "counters": attrs.asdict(manager.counters),
-        "last_event": monitor.chronicle.last,
+        "last_event": monitor.event_history.last,
     }
 
 
@@ -283,9 +283,9 @@ def _trouble(parts: NodeParts, group_id: GroupId, group: Driver | None) -> Repor
     }
 
 
-def chronicle_of(manager: MultiRaftManager) -> EventHistory:
+def event_history_of(manager: MultiRaftManager) -> EventHistory:
     """Return a node's recent events."""
-    return parts_of(manager).monitor.chronicle
+    return parts_of(manager).monitor.event_history
 
 
 def why_not_live(manager: MultiRaftManager) -> str | None:

@@ -58,7 +58,7 @@ class Courier:
         await self._replica.catch_up()  # most of what a replay shows was done long ago
         is_first = True
         while True:
-            survey = await self._replica.look(partial(self._survey, is_first))
+            survey = await self._replica.inspect(partial(self._survey, is_first))
             is_first = False
             for key in survey.channels:
                 self.sender.touch(key)
@@ -89,7 +89,7 @@ class Courier:
     async def _tick(self) -> None:
         """Add entries until the line has the indexes that it needs, in ever larger batches."""
         count, tick = 1, self._replica.encode("tick")
-        while await self._replica.look(lambda exchange: exchange.needs_tick):
+        while await self._replica.inspect(lambda exchange: exchange.needs_tick):
             await self._replica.propose_all([tick] * count)
             count = min(2 * count, BATCH_MAX // 4)
         self._is_ticking = False

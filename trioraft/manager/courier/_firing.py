@@ -63,7 +63,7 @@ class Firing:
 
     async def _fire(self, is_retry: bool) -> None:
         replica = self._replica
-        batch = await replica.look(partial(self._read, is_retry, replica.time()))
+        batch = await replica.inspect(partial(self._read, is_retry, replica.time()))
         checker, submitted = Checker(replica), list[Waiter]()
         for id, timer in batch:
             submitted.append(replica.submit(self._encode(id, await checker.resolve(timer.call))))

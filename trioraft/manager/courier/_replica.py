@@ -46,7 +46,7 @@ class Replica:
         """Return the log time of an entry that this replica would append now."""
         return self.driver.core.next_time(self.driver.host.now()) / 1000
 
-    async def look(self, read: Callable[[Exchange], T]) -> T:
+    async def inspect(self, read: Callable[[Exchange], T]) -> T:
         """Call `read` between two entries, in their thread. Not a checkpoint if that is now.
 
         Raises:
@@ -54,12 +54,12 @@ class Replica:
         """
         machine, applier = self.machine, self.driver.applier
 
-        def look() -> T:
+        def read_exchange() -> T:
             return read(calls_of(machine).exchange or Exchange(machine))
 
         if applier.queries.may_answer(0):
-            return look()
-        request = applier.views.request(int, look)
+            return read_exchange()
+        request = applier.views.request(int, read_exchange)
         try:
             found: T = (await request.waiter.wait())[1]
         finally:

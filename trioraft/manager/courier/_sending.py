@@ -128,7 +128,7 @@ class Sender:
         """Send a batch if there is one, and leave `cursor.is_touched` set if more may follow."""
         cursor.is_touched = False
         read = partial(_read, cursor.key, cursor.birth, cursor.position.number, count)
-        channel, batch = await self._replica.look(read)
+        channel, batch = await self._replica.inspect(read)
         if channel is None or channel.birth != cursor.birth:
             self._begin(cursor, channel)
         if channel is None or cursor.is_stopped:
@@ -195,7 +195,7 @@ class Sender:
             )
         if not any(each[:2] == position for each in batch):
             await self._replica.catch_up()  # a newer leader may have sent more
-            if not await self._replica.look(partial(_has_sent, cursor.key, position)):
+            if not await self._replica.inspect(partial(_has_sent, cursor.key, position)):
                 self._stop(cursor, target_id, position)
                 return
         cursor.position, cursor.target_id, cursor.backoff = position, target_id, None
@@ -236,7 +236,7 @@ class Sender:
         while self._unconfirmed:
             await trio.sleep(CONFIRM_DELAY)
             # A backup has to start over if a group confirms a message to a target that it missed.
-            if await self._replica.look(partial(_is_held, self._replica.time())):
+            if await self._replica.inspect(partial(_is_held, self._replica.time())):
                 continue
             cursors = iter([*self._unconfirmed.values()])
             while some := [*islice(cursors, BATCH_MAX)]:

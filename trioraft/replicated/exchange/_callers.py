@@ -43,7 +43,7 @@ async def transact(
     encoded = [[group_id, [*map(encode, steps)]] for group_id, steps in plan]
     begin = Call(f"{PREFIX}begin", 1, {"key": key, "plan": encoded, "is_atomic": is_atomic})
     try:
-        answer = await calls.carry_out(group, begin)
+        answer = await calls.submit(group, begin)
     except ResultError:  # the response was lost, and too large to cache
         outcome = None
     else:

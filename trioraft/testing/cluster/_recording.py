@@ -95,7 +95,7 @@ class Recorder:
     def _listen(self, machine: Replicated) -> None:
         """Record the calls made on an object, and their results."""
         calls = calls_of(machine)
-        carry_out, read, wait = calls.carry_out, calls.read, calls.wait
+        submit, read, wait = calls.submit, calls.read, calls.wait
 
         async def command(group: Any, call: Call) -> bytes:
             if call.name == f"{PREFIX}begin" and call.arguments["is_atomic"]:
@@ -104,11 +104,11 @@ class Recorder:
                     history.transactions.setdefault(
                         key, RecordedCall("atomically", {}, self._now())
                     )
-                return self._note_outcome(group.id, key, await carry_out(group, call))
+                return self._note_outcome(group.id, key, await submit(group, call))
             if not call.name or call.name.startswith(PREFIX):  # an upgrade, or part of another call
-                return await carry_out(group, call)
+                return await submit(group, call)
             asked = RecordedCall(call.name, call.arguments, self._now(), call.version)
-            return await self._note_call(group, asked, carry_out(group, call))
+            return await self._note_call(group, asked, submit(group, call))
 
         async def query(group: Any, question: list[Any], level: ReadLevel) -> Outcome:
             name, arguments = question
@@ -123,7 +123,7 @@ class Recorder:
                 return answer
             return self._note_outcome(group.id, question[1]["key"], answer)
 
-        vars(calls).update(carry_out=command, read=query, wait=wait_and_note)
+        vars(calls).update(submit=command, read=query, wait=wait_and_note)
 
     async def _note_call(
         self, group: Any, asked: RecordedCall, pending: Awaitable[Outcome]
