@@ -16,7 +16,7 @@ from functools import partial
 import trio
 
 from trioraft.objects import SortedDict
-from trioraft.replicated._freezing import freeze
+from trioraft.replicated.values._freezing import freeze
 from trioraft.storage._disk_thread import DiskThread
 
 

@@ -10,7 +10,7 @@ import pytest
 from tests.replicated.kit import OneLog, through_bytes
 from trioraft import Replicated, command
 from trioraft.objects import SortedDict
-from trioraft.replicated import _values
+from trioraft.replicated.values import _values
 
 
 def test_sorted_dict_matches_a_dict(monkeypatch: pytest.MonkeyPatch) -> None:

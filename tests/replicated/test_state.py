@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given, strategies as st
 
 from trioraft import ConfigError, Replicated, SnapshotError, VersionError, WireError, command
-from trioraft.replicated._freezing import freeze
-from trioraft.replicated._values import pack, unpack
+from trioraft.replicated.values._freezing import freeze
+from trioraft.replicated.values._values import pack, unpack
 from trioraft.wire import decode_value, encode_value
 
 from .kit import OneLog, through_bytes

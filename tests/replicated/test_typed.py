@@ -20,7 +20,7 @@ import trioraft
 from trioraft import Replicated, command, query
 from trioraft.objects import SortedDict
 from trioraft.replicated import Call, call_by_name, calls_of, check_call
-from trioraft.replicated._conversion import register_type
+from trioraft.replicated.values._conversion import register_type
 from trioraft.wire import encode_value
 
 from .kit import OneLog, replay, through_bytes

@@ -14,8 +14,8 @@ from hypothesis import given, settings, strategies as st
 from trioraft import Replicated, WireError
 from trioraft.group.snapshots._restoring import PrefixedView, records_for_file
 from trioraft.replicated import STORED_DEPTH_MAX, SortedDict, logical_size, pack, unpack, weigh
-from trioraft.replicated._columns import _ENCODED_MARKER, _MARKER, encode_items, unpack_items
 from trioraft.replicated._state import digest_attributes, from_records, to_records
+from trioraft.replicated.values._columns import _ENCODED_MARKER, _MARKER, encode_items, unpack_items
 from trioraft.wire import VALUE_DEPTH_MAX, EncodedRecord, decode_value, encode_value
 
 FEW = settings(max_examples=60, deadline=None)

@@ -37,15 +37,10 @@ Modules:
 - `_bytecode`: finds out what the methods of a class may do.
 - `_methods`: `@command` and `@query`.
 - `_calls`: the path from a call to the group, and back.
-- `_conversion`: annotated values, such as dataclasses, to and from serializable ones.
 - `_results`: the encoding of return values and exceptions.
-- `_values`: serializable values and `SortedDict`.
-- `_typed`, `_instances` and `_annotated`: packing of all other values, by their annotations.
-- `_conversion`: reads annotations, and converts between values and their plain form.
+- `values`: what arguments, results and attributes may be, and how they are copied and packed.
 - `_fields`: keeps a new field or enum member out of the log until an upgrade.
-- `_freezing`: point-in-time copies of the state.
 - `_state`: snapshot records and digests.
-- `_columns`: their fast paths, for the items of a large attribute.
 - `_context`: the methods of `Replicated.context`.
 - `exchange`: timers, messages and transactions across groups.
 - `_steps` and `_atomic`: `step` and `atomically`, the API of transactions.
@@ -54,7 +49,6 @@ Modules:
 - `_upgrade` and `_migrations`: the caller's and the replica's side of a version upgrade.
 - `_unknown`: detects snapshot attributes that the class no longer sets.
 - `_mistakes`: messages for state that is used outside a command or query.
-- `_limits`: nesting limits, by feature level.
 """
 
 from ._atomic import Transactor as Transactor
@@ -67,19 +61,6 @@ from ._checking import (
     records_fields as records_fields,
 )
 from ._context import CommandContext as CommandContext, SentMessage as SentMessage
-from ._conversion import (
-    Converter as Converter,
-    Record as Record,
-    Unsupported as Unsupported,
-    converter_for as converter_for,
-    register_type as register_type,
-)
-from ._freezing import freeze_attributes as freeze_attributes
-from ._limits import (
-    DEPTH_MAX as DEPTH_MAX,
-    STORED_DEPTH_MAX as STORED_DEPTH_MAX,
-    limits_at as limits_at,
-)
 from ._methods import (
     LIBRARY_PREFIX as LIBRARY_PREFIX,
     QUERY_STEP as QUERY_STEP,
@@ -126,15 +107,24 @@ from ._state import (
     read_attributes as read_attributes,
 )
 from ._steps import Step as Step, as_step as as_step, step as step
-from ._typed import to_plain_form as to_plain_form
 from ._upgrade import upgrade_to as upgrade_to
-from ._values import (
+from ._waiting import NotYet as NotYet
+from .exchange import MessageFailure as MessageFailure
+from .values import (
+    DEPTH_MAX as DEPTH_MAX,
+    STORED_DEPTH_MAX as STORED_DEPTH_MAX,
+    Converter as Converter,
+    Record as Record,
     SortedDict as SortedDict,
+    Unsupported as Unsupported,
+    converter_for as converter_for,
+    freeze_attributes as freeze_attributes,
+    limits_at as limits_at,
     logical_size as logical_size,
     pack as pack,
+    register_type as register_type,
+    to_plain_form as to_plain_form,
     unpack as unpack,
     weigh as weigh,
     with_advice as with_advice,
 )
-from ._waiting import NotYet as NotYet
-from .exchange import MessageFailure as MessageFailure

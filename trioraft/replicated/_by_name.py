@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from .._errors import VersionError, WireError, repr_of
 from ._methods import LIBRARY_PREFIX, Body, Call, Query, fields_in_code
 from ._results import encode_result, encode_unknown, is_unknown, open_answer
-from ._typed import TYPED_LEVEL, is_typed
-from ._values import pack, unpack
+from .values import TYPED_LEVEL, is_typed, pack, unpack
 
 if TYPE_CHECKING:
     from ._replicated import Replicated

@@ -40,7 +40,6 @@ from ..group import Parking, ReadLevel
 from ..sessions import LoopGuard, Session
 from ._checking import EXCHANGE_LEVEL, check_exchange, needs_exchange
 from ._fields import EXTEND, FIELDS, FieldTable, covers, first_unused
-from ._limits import limits_at
 from ._methods import UPGRADE, Body, Call, Command, Query, fields_in_code, has_typed
 from ._results import (
     Outcome,
@@ -58,10 +57,9 @@ from ._results import (
     open_answer,
     version_of,
 )
-from ._typed import TYPED_LEVEL, MismatchError
-from ._values import pack
 from ._waiting import NotYet, Rounds
 from .exchange import Exchange, read_after, run_in_line
+from .values import TYPED_LEVEL, MismatchError, limits_at, pack
 
 if TYPE_CHECKING:
     from ._replicated import Replicated

@@ -23,8 +23,8 @@ from ._methods import (
     Query,
     has_typed,
 )
-from ._typed import TYPED_LEVEL
 from ._upgrade import FORCE, check_code_versions
+from .values import TYPED_LEVEL
 
 if TYPE_CHECKING:
     from ._replicated import Replicated

@@ -11,7 +11,7 @@ from .._machine import StateMachine
 from ._bytecode import exchange_users
 from ._methods import Command, Method, Query
 from ._mistakes import watch_plain_methods
-from ._values import SortedDict
+from .values import SortedDict
 
 if TYPE_CHECKING:
     from ._replicated import Replicated

@@ -21,9 +21,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from .._errors import WireError
-from ._conversion import Choice, Converter, Instance
-from ._typed import is_typed, member_name, names_used
-from ._values import logical_size
+from .values import Choice, Converter, Instance, is_typed, logical_size, member_name, names_used
 
 if TYPE_CHECKING:
     from ._methods import Body

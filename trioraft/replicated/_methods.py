@@ -35,15 +35,26 @@ from .._errors import (
 )
 from ..group import ReadLevel
 from ..wire import decode_value, encode_value
-from ._annotated import Annotations
-from ._conversion import ANYTHING
 from ._fields import FieldTable, fields_of
-from ._limits import DEPTH_MAX
 from ._results import (
     copy_result,
 )
-from ._typed import ARGUMENT, TYPED_LEVEL, MismatchError, is_typed, pack_typed, unpack_typed
-from ._values import UNCHANGING, check_depth, pack, unpack, with_advice
+from .values import (
+    ANYTHING,
+    ARGUMENT,
+    DEPTH_MAX,
+    TYPED_LEVEL,
+    UNCHANGING,
+    Annotations,
+    MismatchError,
+    check_depth,
+    is_typed,
+    pack,
+    pack_typed,
+    unpack,
+    unpack_typed,
+    with_advice,
+)
 
 if TYPE_CHECKING:
     from ._replicated import Replicated

@@ -17,10 +17,9 @@ from .._errors import WireError, explain
 from .._machine import StateMachine
 from ..wire import decode_value, encode_value
 from ._fields import record_fields
-from ._freezing import freeze_attributes
 from ._methods import UPGRADE, Body, Command, check_version
 from ._state import read_attributes, to_records, write_attributes
-from ._values import SortedDict
+from .values import SortedDict, freeze_attributes
 
 if TYPE_CHECKING:
     from ._replicated import Replicated

@@ -19,12 +19,10 @@ from types import FrameType, FunctionType
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from .._errors import WireError
-from ._annotated import annotated_attributes
-from ._freezing import freeze_attributes
 from ._migrations import is_migration
 from ._state import pack_attributes, read_attributes
 from ._unknown import assigned_by_methods
-from ._values import SortedDict
+from .values import SortedDict, annotated_attributes, freeze_attributes
 
 if TYPE_CHECKING:
     from ._replicated import Replicated

@@ -22,7 +22,6 @@ from .._errors import ConfigError, VersionError, WireError, check_flag, repr_of
 from .._machine import ApplyContext, Codec, Digest, StateMachine, is_process_local_error
 from .._types import GroupId, Index
 from ..group import Condition, LocalGroup, LocalQuestion, Pending, PrefixedView, refuse_generator
-from ._annotated import Annotations
 from ._by_name import PREPARE, prepare
 from ._bytecode import exchange_users
 from ._calls import Calls, ObjectGroup, Running
@@ -30,7 +29,6 @@ from ._checking import EXCHANGE_LEVEL, PREFIX, records_fields
 from ._classes import check_class, check_stored, find_methods, is_of_library
 from ._context import CommandContext
 from ._fields import FieldTable, check_table
-from ._freezing import freeze_attributes
 from ._methods import (
     LIBRARY_PREFIX,
     QUERY_STEP,
@@ -58,10 +56,10 @@ from ._state import (
     unpack_attributes,
     write_attributes,
 )
-from ._typed import TYPED_LEVEL
 from ._unknown import unknown_attributes
 from ._upgrade import upgrade_to
 from .exchange import Exchange, answer_query, apply_entry, summarize
+from .values import TYPED_LEVEL, Annotations, freeze_attributes
 
 _log = logging.getLogger("trioraft.node")
 

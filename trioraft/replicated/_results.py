@@ -7,7 +7,7 @@ A result is a CBOR list, identical on all replicas:
     [2, text]                           the body ran, but its return value is not serializable
     [3, text]                           the call did not run, because of a version mismatch
     [4, class name, text, index]        the command at `index` raised an undeclared exception
-    [5, value, version]                 a typed return value (`_typed`) of this version of the body
+    [5, value, version]                 a typed return value (see `values`) of this body version
 
 Results are encoded immediately because a return value may alias state that later commands modify.
 The results of commands are cached in the replicated session table, so their texts must not change
@@ -43,11 +43,20 @@ from .._types import GroupId, Index
 from ..group import Condition
 from ..sessions import make_error
 from ..wire import decode_value, encode_value
-from ._annotated import RESULT
-from ._conversion import ANYTHING
-from ._limits import DEPTH_MAX, STORED_DEPTH_MAX
-from ._typed import MismatchError, pack_typed, to_plain_form, unpack_typed
-from ._values import is_scalar, pack, unpack, with_advice
+from .values import (
+    ANYTHING,
+    DEPTH_MAX,
+    RESULT,
+    STORED_DEPTH_MAX,
+    MismatchError,
+    is_scalar,
+    pack,
+    pack_typed,
+    to_plain_form,
+    unpack,
+    unpack_typed,
+    with_advice,
+)
 
 if TYPE_CHECKING:
     from ._methods import Body

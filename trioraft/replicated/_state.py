@@ -1,7 +1,7 @@
 """Serialization of a replicated object's state: snapshot records and digests.
 
-An attribute is packed by `_values` if it is serializable, and otherwise by `_typed`, following its
-annotation in the class. Packing runs in a thread, on a copy that `_freezing` has made.
+An attribute is packed by `pack` if it is serializable, and otherwise by a `Packer`, following its
+annotation in the class. Packing runs in a thread, on a copy that `freeze_attributes` has made.
 
 **Snapshot records** have the shape ``[attribute, form, items]``, and those of one attribute are
 consecutive. A list or tuple is split into records of packed items, and a dict into records of
@@ -23,20 +23,31 @@ from .._errors import VersionError, WireError, explain
 from .._machine import StateMachine
 from ..group import GilYielder
 from ..wire import SNAPSHOT_RECORD_BYTES_MAX, EncodedRecord, decode_value, encode_value
-from ._annotated import attribute_converter, place_of
-from ._columns import ARRAY, MAP, encode_items, header, unpack_items
-from ._conversion import ANYTHING, Converter
-from ._limits import STORED_DEPTH_MAX, limits_at
-from ._typed import PAIRS, TYPED_LEVEL, MismatchError, Packer, unpack_typed
-from ._values import (
+from .values import (
+    ANYTHING,
+    ARRAY,
     LIST,
+    MAP,
+    PAIRS,
     SORTED,
+    STORED_DEPTH_MAX,
     TUPLE,
+    TYPED_LEVEL,
     UNCHANGING,
+    Converter,
+    MismatchError,
+    Packer,
     SortedDict,
+    attribute_converter,
+    encode_items,
+    header,
     is_scalar,
+    limits_at,
     pack,
+    place_of,
     unpack,
+    unpack_items,
+    unpack_typed,
     weigh,
     with_advice,
 )

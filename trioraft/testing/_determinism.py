@@ -35,9 +35,9 @@ from typing import Any, Final, TypeAlias
 
 from .._errors import CommandFailedError, ConfigError, WireError, repr_of
 from ..replicated import Body, Method, Query, Record, Replicated, commands_of, open_answer
-from ..replicated._conversion._scalars import Choice
 from ..replicated._methods import UPGRADE
-from ..replicated._typed import is_typed
+from ..replicated.values._conversion._scalars import Choice
+from ..replicated.values._typed import is_typed
 from ..wire import decode_value, encode_value
 from ._arguments import converter_of, pack_argument, pack_arguments, show_arguments
 from ._examples import NoExampleError, draw

@@ -15,13 +15,13 @@ from typing import Any, Final
 from uuid import UUID
 
 from .._errors import explain
-from ..replicated._conversion import Converter, Record, Unsupported
-from ..replicated._conversion._containers import Entries, FixedTuple, Items, SortedEntries
-from ..replicated._conversion._converter import Anything
-from ..replicated._conversion._custom import Custom
-from ..replicated._conversion._records import Instance
-from ..replicated._conversion._scalars import Choice, Flags
-from ..replicated._conversion._unions import Alias, Union
+from ..replicated.values._conversion import Converter, Record, Unsupported
+from ..replicated.values._conversion._containers import Entries, FixedTuple, Items, SortedEntries
+from ..replicated.values._conversion._converter import Anything
+from ..replicated.values._conversion._custom import Custom
+from ..replicated.values._conversion._records import Instance
+from ..replicated.values._conversion._scalars import Choice, Flags
+from ..replicated.values._conversion._unions import Alias, Union
 
 _TEXTS: Final = ("", "a", "b", "c", "ä", "key-1", "key-2", "key-10")
 _NUMBERS: Final = (0, 1, 2, 3, 5, -1, 10, 1000)

@@ -39,12 +39,12 @@ from trioraft.manager.courier import _receiving
 from trioraft.objects import Counter, Lock, Map, Queue, Set
 from trioraft.replicated import UPGRADE, Call, CallCodec, check_call, check_step, open_answer
 from trioraft.replicated._by_name import PREPARE
-from trioraft.replicated._conversion import converter_for
 from trioraft.replicated._methods import fields_in_code
 from trioraft.replicated._results import is_refusal
-from trioraft.replicated._values import SortedDict, pack
 from trioraft.replicated.exchange import PREFIX, MessageFailure, resolve
 from trioraft.replicated.exchange._summary import summarize
+from trioraft.replicated.values._conversion import converter_for
+from trioraft.replicated.values._values import SortedDict, pack
 from trioraft.wire import decode_value, encode_value
 
 from .mutations import mutate, mutate_encoded

@@ -15,7 +15,7 @@ from trioraft.cli._client import _parse_group, check_target
 from trioraft.cli._objects import parse_size
 from trioraft.cli._s3 import find_endpoint
 from trioraft.cli._values import as_text, parse_arguments
-from trioraft.replicated._values import pack
+from trioraft.replicated.values._values import pack
 from trioraft.serve import load_config
 from trioraft.serve._keys import KEYS
 from trioraft.transport import PeerName, parse_address

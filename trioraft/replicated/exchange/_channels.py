@@ -21,7 +21,7 @@ from zlib import crc32
 from ..._machine import ApplyContext
 from ..._types import GroupId
 from ...wire import decode_value
-from .._values import SortedDict
+from ..values import SortedDict
 from ._deferred import KIB, size_of
 
 USER: Final = "u"

@@ -26,7 +26,7 @@ from ...wire import decode_value, encode_value
 from .._checking import BYTES_MAX
 from .._methods import Body, Call, Command, Query
 from .._results import is_refusal, is_unknown, open_answer
-from .._typed import is_typed, without_defaults
+from ..values import is_typed, without_defaults
 
 if TYPE_CHECKING:
     from .._replicated import Replicated

@@ -29,11 +29,10 @@ from ..._machine import ApplyContext
 from ..._types import GroupId, Index
 from ...wire import decode_value, encode_value
 from .._checking import EXCHANGE_LEVEL
-from .._freezing import freeze_attributes
 from .._methods import UPGRADE, Call, CallCodec
 from .._results import encode_library_error, encode_locked
 from .._state import from_records, to_records
-from .._values import SortedDict
+from ..values import SortedDict, freeze_attributes
 from ._channels import LIBRARY, USER, Channels
 from ._deferred import MessageFailure, failure_in
 from ._timers import Timer, Timers

@@ -8,7 +8,7 @@ import copy
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from .._values import SortedDict
+from ..values import SortedDict
 from ._deferred import name_of, size_of
 
 

@@ -23,11 +23,10 @@ from ..._machine import ApplyContext
 from ..._types import GroupId, Index, Term
 from ...wire import decode_value, encode_value
 from .._checking import BYTES_MAX
-from .._freezing import freeze_attributes
 from .._methods import QUERY_STEP, CallCodec
 from .._results import encode_library_error, is_result, is_success
 from .._state import read_attributes, write_attributes
-from .._values import SortedDict
+from ..values import SortedDict, freeze_attributes
 from ._channels import LIBRARY, LIBRARY_MESSAGES_MAX, key_of
 
 if TYPE_CHECKING:

@@ -18,8 +18,8 @@ from ..._machine import ApplyContext
 from ..._types import Index
 from ...replicated import Call
 from ...replicated._results import version_of
-from ...replicated._typed import RECORD
 from ...replicated.exchange import PREFIX
+from ...replicated.values._typed import RECORD
 from ...wire import decode_value, encode_value
 from .._arguments import show_arguments
 from .._violation import PropertyViolation

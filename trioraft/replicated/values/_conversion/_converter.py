@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property
 from typing import Any, Final
 
-from ..._errors import WireError, explain
+from ...._errors import WireError, explain
 from .._limits import STORED_DEPTH_MAX
 
 ITEMS_MAX: Final = 5_000_000

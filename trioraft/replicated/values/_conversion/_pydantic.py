@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any, Final
 
-from ..._errors import full_name
+from ...._errors import full_name
 from ._converter import ANYTHING, Converter, MisfitError, Unsupported, Walk, run_user_code, show
 from ._custom import Custom
 from ._records import MISSING, Field, Hints, Instance, constant_factory, is_same, make_field

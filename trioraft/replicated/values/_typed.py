@@ -27,7 +27,7 @@ from functools import lru_cache
 from itertools import chain
 from typing import Any, Final
 
-from .._errors import VersionError, WireError
+from ..._errors import VersionError, WireError
 from ._annotated import Place, place_of
 from ._conversion import ANYTHING, Choice, Converter, Field, Instance, MisfitError
 from ._conversion._converter import Walk, show

@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterable, Iterator, MutableMapping
 from itertools import chain
 from typing import Any, Final, Generic, Self, TypeVar, overload
 
-from .._errors import UnsupportedTypeError, WireError, full_name
+from ..._errors import UnsupportedTypeError, WireError, full_name
 from ._limits import DEPTH_MAX
 
 K = TypeVar("K", bound=str | int)

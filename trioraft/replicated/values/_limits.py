@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from ..wire import VALUE_DEPTH_MAX
+from ...wire import VALUE_DEPTH_MAX
 
 DEPTH_MAX: Final = 56
 """The maximum nesting depth of an argument."""

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import cbor2
 
-from .._errors import WireError
+from ..._errors import WireError
 from ._limits import STORED_DEPTH_MAX
 from ._values import LIST, TUPLE, UNCHANGING, is_scalar, pack, unpack, weigh
 

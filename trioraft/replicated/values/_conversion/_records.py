@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, Protocol, cast
 
 import attrs
 
-from ..._errors import full_name
+from ...._errors import full_name
 from .._limits import STORED_DEPTH_MAX
 from ._converter import ANYTHING, Converter, MisfitError, Walk, run_user_code, show, sort_key
 

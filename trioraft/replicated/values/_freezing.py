@@ -18,7 +18,7 @@ from functools import lru_cache
 from typing import Any, Final
 from uuid import UUID
 
-from .._errors import WireError
+from ..._errors import WireError
 from ._conversion import Converter, Custom, Instance, Unsupported, converter_for
 from ._conversion._pydantic import is_model
 from ._instances import is_frozen, read_details, read_fields, rebuild

@@ -1,0 +1,73 @@
+"""The values of replicated objects: which are allowed, and how they are copied and packed.
+
+Arguments, results and attributes all pass through this package. It knows nothing about objects,
+calls or groups, and imports nothing else from `replicated`.
+
+Modules:
+
+- `_values`: serializable values and `SortedDict`.
+- `_typed`, `_instances` and `_annotated`: packing of all other values, by their annotations.
+- `_conversion`: reads annotations, and converts between values and their plain form.
+- `_freezing`: point-in-time copies of the state.
+- `_columns`: fast paths for the items of a large attribute.
+- `_limits`: nesting limits, by feature level.
+"""
+
+from ._annotated import (
+    RESULT as RESULT,
+    Annotations as Annotations,
+    annotated_attributes as annotated_attributes,
+    attribute_converter as attribute_converter,
+    place_of as place_of,
+)
+from ._columns import (
+    ARRAY as ARRAY,
+    MAP as MAP,
+    encode_items as encode_items,
+    header as header,
+    unpack_items as unpack_items,
+)
+from ._conversion import (
+    ANYTHING as ANYTHING,
+    Choice as Choice,
+    Converter as Converter,
+    Instance as Instance,
+    Record as Record,
+    Unsupported as Unsupported,
+    converter_for as converter_for,
+    register_type as register_type,
+)
+from ._freezing import freeze_attributes as freeze_attributes
+from ._limits import (
+    DEPTH_MAX as DEPTH_MAX,
+    STORED_DEPTH_MAX as STORED_DEPTH_MAX,
+    limits_at as limits_at,
+)
+from ._typed import (
+    ARGUMENT as ARGUMENT,
+    PAIRS as PAIRS,
+    TYPED_LEVEL as TYPED_LEVEL,
+    MismatchError as MismatchError,
+    Packer as Packer,
+    is_typed as is_typed,
+    member_name as member_name,
+    names_used as names_used,
+    pack_typed as pack_typed,
+    to_plain_form as to_plain_form,
+    unpack_typed as unpack_typed,
+    without_defaults as without_defaults,
+)
+from ._values import (
+    LIST as LIST,
+    SORTED as SORTED,
+    TUPLE as TUPLE,
+    UNCHANGING as UNCHANGING,
+    SortedDict as SortedDict,
+    check_depth as check_depth,
+    is_scalar as is_scalar,
+    logical_size as logical_size,
+    pack as pack,
+    unpack as unpack,
+    weigh as weigh,
+    with_advice as with_advice,
+)
