@@ -11,7 +11,7 @@ import trio
 import trioraft
 from tests.manager.cluster import Journal
 from tests.manager.test_code_versions import shop
-from trioraft.cli._objects import parse_size
+from trioraft.cli._parsers._groups import parse_size
 from trioraft.objects import Map
 
 from .kit import run

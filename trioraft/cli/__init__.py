@@ -5,7 +5,7 @@
 Shared modules:
 
 - `_main`: the argument parser, and the mapping of errors to exit codes.
-- `_parsing`: building blocks for the parsers of commands.
+- `_parsers`: the arguments and help texts of the commands. `_defaults`: the values that they quote.
 - `_arguments`: argument types.
 - `_connect`: connections to running nodes, and group lookup.
 - `_client`: opens a replicated object without its class, and bounds each wait.

@@ -5,10 +5,9 @@ from __future__ import annotations
 from argparse import Namespace
 
 from .._errors import ConfigError
-from ._client import add_client_command, bounded
+from ._client import bounded
 from ._connect import connect
 from ._output import finish
-from ._parsing import Commands
 
 
 async def admit(options: Namespace) -> int:
@@ -36,10 +35,3 @@ async def admit(options: Namespace) -> int:
     else:
         text = f"node {node_id} is admitted, and joins when it starts with `trioraft serve --join`"
     return finish(options, {"node": node_id, "is_admitted": True, "was_member": not is_new}, [text])
-
-
-def add_commands(commands: Commands) -> None:
-    text = "let a new node join, or list those that wait"
-    parser = add_client_command(commands, "admit", admit, text)
-    parser.add_argument("admitted", type=int, nargs="?", metavar="NODE", help="the new node's id")
-    parser.add_argument("--cancel", action="store_true", help="withdraw an unused admission")

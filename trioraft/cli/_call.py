@@ -13,10 +13,8 @@ from .._errors import (
     WireError,
 )
 from ..replicated import Replicated, call_by_name
-from ._arguments import utf8
-from ._client import add_client_command, bounded, open_object
+from ._client import bounded, open_object
 from ._output import EXIT_PROBLEM, finish, print_error
-from ._parsing import GROUP_HELP, Commands, add_optional
 from ._values import parse_arguments, print_value, to_json
 
 
@@ -38,16 +36,3 @@ async def run(options: Namespace) -> int:
     if result is not None and not options.json:
         print_value(result)
     return finish(options, {"result": to_json(result), "error": None}, [])
-
-
-def add_commands(commands: Commands) -> None:
-    parser = add_client_command(commands, "call", run, "call a command or query of a group")
-    parser.add_argument("group", metavar="GROUP", help=GROUP_HELP)
-    parser.add_argument("method", type=utf8, metavar="METHOD", help="the name of the method")
-    add_optional(
-        parser,
-        "values",
-        "ARGUMENT",
-        "VALUE or NAME=VALUE; read as JSON if possible, and otherwise as text",
-        is_repeated=True,
-    )

@@ -32,10 +32,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from .._discovery import FILES
 from .._errors import ConfigError, checked_node
 from ..transport import PeerName
 from ..wire import check_cluster_id
-from ._connect import FILES
 from ._output import finish
 from ._pem import PemFile, check_replaceable, pem_of, read, write
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from argparse import ArgumentParser, Namespace
+from argparse import Namespace
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Final, TypeVar, cast
@@ -14,31 +14,14 @@ from .._errors import GroupNotFoundError, NotLeaderError, OutcomeUnknownError, V
 from .._types import GroupId
 from ..client import check_target, identify
 from ..replicated import Replicated
-from ._arguments import timeout
 from ._connect import is_number, open_cluster
 from ._output import EXIT_UNKNOWN, EXIT_UNUSABLE, CommandError
-from ._parsing import Commands, Run, add_online
 
 T = TypeVar("T", bound=Replicated)
 
-TIMEOUT: Final = 15.0
-"""The default timeout, in seconds. It covers several elections."""
 
 _MARGIN: Final = 0.5
 """Seconds by which `bounded` outlasts the client's retries, whose error names the cause."""
-
-
-def add_client_command(commands: Commands, name: str, run: Run, text: str) -> ArgumentParser:
-    """Add a command that has ``--timeout``."""
-    parser = add_online(commands, name, run, text)
-    parser.add_argument(
-        "--timeout",
-        type=timeout,
-        default=TIMEOUT,
-        metavar="SECONDS",
-        help=f"the longest wait for each request, with its retries (default: {TIMEOUT:g})",
-    )
-    return parser
 
 
 @contextmanager

@@ -7,10 +7,9 @@ import sys
 
 from .._errors import ConfigError
 from ._output import EXIT_OK
-from ._parsing import Commands
 
 
-def _show_completion(options: argparse.Namespace) -> int:
+def run(options: argparse.Namespace) -> int:
     """Print the shell code for ``eval "$(trioraft completion bash)"``."""
     try:
         from argcomplete.shell_integration import shellcode
@@ -19,9 +18,3 @@ def _show_completion(options: argparse.Namespace) -> int:
         raise ConfigError(text) from None
     sys.stdout.write(shellcode(["trioraft"], shell=options.shell) + "\n")
     return EXIT_OK
-
-
-def add_commands(commands: Commands) -> None:
-    completion = commands.add_parser("completion", help="print a shell completion script")
-    completion.add_argument("shell", choices=("bash", "zsh", "fish"))
-    completion.set_defaults(run=_show_completion)

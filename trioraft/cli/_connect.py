@@ -7,17 +7,13 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from .. import _discovery
-from .._discovery import Target, discover, split_addresses
+from .._discovery import FILES, Target, discover, split_addresses
 from .._errors import ConfigError, GroupNotFoundError, RaftError, TransportError
 from .._paths import absolute_path
 from .._types import GroupId, NodeId
 from ..client import Cluster, Connection, connect as connect_cluster, connect_node
 from ..manager import DIRECTORY
 from ..transport import QuicAddress, TcpTransportConfig, TlsConfig, check_quic, parse_address
-
-NODE: Final = _discovery.DEFAULT_ADDRESS
-FILES: Final = _discovery.FILES
 
 _CONNECT_TIMEOUT: Final = 10.0
 """The connect timeout, in seconds, for the node that the user named."""

@@ -10,28 +10,9 @@ from __future__ import annotations
 import argparse
 import time
 from collections.abc import Iterable
-from contextlib import suppress
 
 from .._types import Index, Millis
-from ..wire import FLOOR_MAX
 from ._output import counted, print_stderr
-
-
-def add_floor_option(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--token-floor",
-        metavar="NUMBER",
-        type=_floor,
-        help="new fencing tokens and versions will be above this (default: the Unix time in"
-        " microseconds). 0 raises nothing, so they may repeat",
-    )
-
-
-def _floor(text: str) -> int:
-    with suppress(ValueError):
-        if 0 <= (number := int(text)) <= FLOOR_MAX:
-            return number
-    raise argparse.ArgumentTypeError(f"{text!r} is not an integer from 0 to 2**60")
 
 
 def choose_floor(options: argparse.Namespace, backup_time: Millis = 0) -> Index:

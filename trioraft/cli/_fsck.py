@@ -49,9 +49,6 @@ from ..core import Configuration, Outline, has_quorum
 from ..group import judge
 from ..storage import DirectoryReport, GroupReport, inspect_directory, known_commit
 from ..wire import SnapshotManifest
-from ._arguments import (
-    path_text,
-)
 from ._inspect import finding_document, headline
 from ._output import (
     EXIT_OK,
@@ -64,10 +61,6 @@ from ._output import (
     print_error,
     progress,
     size,
-)
-from ._parsing import (
-    Commands,
-    add_command,
 )
 
 Replicas = Mapping[NodeId, GroupReport]
@@ -602,17 +595,3 @@ def _document(
             ],
         }
     return document
-
-
-# --- arguments ------------------------------------------------------------------------------------
-
-
-def add_commands(commands: Commands) -> None:
-    fsck = add_command(commands, "fsck", run, "verify data directories, and compare them")
-    fsck.add_argument(
-        "directories",
-        metavar="DIR",
-        nargs="+",
-        type=path_text,
-        help="data directories from one cluster",
-    )

@@ -23,17 +23,8 @@ from ..storage import (
     GroupReport,
     inspect_directory,
 )
-from ._arguments import (
-    Once,
-    id_or_name,
-    path_text,
-)
 from ._names import ids_in_directories
 from ._output import EXIT_OK, EXIT_PROBLEM, NONE, counted, finish, position, progress, size, table
-from ._parsing import (
-    Commands,
-    add_command,
-)
 
 
 async def run(options: Namespace) -> int:
@@ -316,18 +307,3 @@ def _barred(number: EntryId) -> str:
 
 def _shown(at: EntryId) -> str:
     return str(at) if at.index else NONE
-
-
-# --- arguments ------------------------------------------------------------------------------------
-
-
-def add_commands(commands: Commands) -> None:
-    inspect = add_command(commands, "inspect", run, "show the contents of a data directory")
-    inspect.add_argument("directory", metavar="DIR", type=path_text, help="a node's data directory")
-    inspect.add_argument(
-        "--group",
-        type=id_or_name,
-        action=Once,
-        metavar="GROUP",
-        help="show only the group with this id or name, in detail",
-    )

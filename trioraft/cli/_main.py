@@ -1,7 +1,7 @@
 """The argument parser, and the mapping of errors to exit codes.
 
 A command is a function that takes the parsed options and returns the exit code. To add one, write
-that function in the module for its subject, and add its parser in that module's ``add_commands``.
+that function in the module for its subject, and add its parser to `_parsers`.
 """
 
 from __future__ import annotations
@@ -29,25 +29,6 @@ from .._errors import (
 )
 from .._features import FEATURE_LEVEL
 from .._paths import expand_home
-from . import (
-    _admit,
-    _backup,
-    _call,
-    _certificate_commands,
-    _completion,
-    _dev,
-    _fsck,
-    _inspect,
-    _lock,
-    _map,
-    _node,
-    _objects,
-    _placement,
-    _recover,
-    _serve,
-    _settle,
-    _sql,
-)
 from ._connect import with_advice
 from ._output import (
     EXIT_PROBLEM,
@@ -58,28 +39,7 @@ from ._output import (
     print_error,
     progress,
 )
-from ._parsing import EXIT_CODES_HELP
-
-_SUBJECTS: Final = (
-    _dev,
-    _serve,
-    _map,
-    _lock,
-    _call,
-    _sql,
-    _node,
-    _admit,
-    _placement,
-    _objects,
-    _settle,
-    _inspect,
-    _fsck,
-    _recover,
-    _backup,
-    _certificate_commands,
-    _completion,
-)
-"""The modules that have commands, in the order of ``--help``."""
+from ._parsers import EXIT_CODES_HELP, TASKS
 
 _NOT_REACHED: Final = (
     ConfigError,
@@ -198,6 +158,6 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--version", action=_ShowVersion, nargs=0, help="print the version")
     commands = parser.add_subparsers(required=True, metavar="COMMAND", dest="command")
-    for subject in _SUBJECTS:
-        subject.add_commands(commands)
+    for task in TASKS:
+        task.add_commands(commands)
     return parser

@@ -7,7 +7,7 @@ import math
 import os
 import select
 import sys
-from argparse import ArgumentParser, ArgumentTypeError, Namespace
+from argparse import Namespace
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager
 from itertools import count as count_from
@@ -18,8 +18,8 @@ import trio
 from .._errors import ConfigError
 from .._tasks import beside
 from ..objects import Change, Map
-from ._arguments import count, timeout, utf8
-from ._client import add_client_command, bounded, open_object
+from ._client import bounded, open_object
+from ._defaults import DEFAULT_MAP
 from ._output import (
     EXIT_MISSING,
     EXIT_OK,
@@ -29,10 +29,7 @@ from ._output import (
     print_error,
     print_stderr,
 )
-from ._parsing import Commands, Run, add_optional
 from ._values import parse_json, print_json_line, print_row, print_value, to_json
-
-DEFAULT_MAP: Final = "kv"
 
 _PAGE: Final = 1000
 _INPUT_BYTES_MAX: Final = 256 << 20
@@ -184,75 +181,3 @@ async def _notice_closed_pipe() -> None:
     while not any(event & (select.POLLERR | select.POLLHUP) for _, event in poll.poll(0)):  # noqa: ASYNC110  # Trio cannot wait for this alone
         await trio.sleep(_PIPE_INTERVAL)
     raise BrokenPipeError
-
-
-# --- arguments ------------------------------------------------------------------------------------
-
-
-def add_commands(commands: Commands) -> None:
-    parser = _add_for_key(commands, "get", get, "print the value of a key; exit with 3 if missing")
-    parser.add_argument(
-        "-n", "--no-newline", action="store_true", help="print no newline after the value"
-    )
-
-    parser = _add_for_key(commands, "put", put, "set the value of a key")
-    add_optional(parser, "value", "VALUE", "the value; omit it, or write -, for standard input")
-    parser.add_argument(
-        "--type",
-        choices=("text", "json", "bytes"),
-        default="text",
-        help="how to read the value (default: text)",
-    )
-    parser.add_argument("--ttl", type=_ttl, metavar="SECONDS", help="let the key expire")
-    _add_condition(parser, "only if the key has this version; 0 means that it does not exist")
-
-    parser = _add_for_key(commands, "delete", delete, "remove a key, and print 1, or 0 if missing")
-    _add_condition(parser, "only if the key has this version")
-
-    parser = _add_for_prefix(commands, "scan", scan, "list keys and values in key order")
-    parser.add_argument("--keys-only", action="store_true", help="omit the values")
-    parser.add_argument(
-        "--after", type=utf8, default="", metavar="KEY", help="start after this key"
-    )
-
-    parser = _add_for_prefix(commands, "watch", watch, "print the changes of a map until Ctrl-C")
-    parser.add_argument(
-        "--after", type=count, metavar="VERSION", help="start after this version (default: now)"
-    )
-
-
-def _ttl(text: str) -> float:
-    return timeout(text, longest=1e10)
-
-
-def _add(commands: Commands, name: str, run: Run, text: str) -> ArgumentParser:
-    parser = add_client_command(commands, name, run, text)
-    parser.add_argument(
-        "--group", "--map", metavar="GROUP", help=f"the map's id or name (default: {DEFAULT_MAP})"
-    )
-    return parser
-
-
-def _add_for_key(commands: Commands, name: str, run: Run, text: str) -> ArgumentParser:
-    parser = _add(commands, name, run, text)
-    parser.add_argument("key", type=_key, metavar="KEY", help="any text that is not empty")
-    return parser
-
-
-def _key(text: str) -> str:
-    if not text:
-        raise ArgumentTypeError("a key cannot be empty")
-    return utf8(text)
-
-
-def _add_for_prefix(commands: Commands, name: str, run: Run, text: str) -> ArgumentParser:
-    parser = _add(commands, name, run, text)
-    parser.add_argument(
-        "prefix", type=utf8, nargs="?", default="", metavar="PREFIX", help="only keys with it"
-    )
-    parser.add_argument("--limit", type=count, metavar="N", help="exit after N keys or changes")
-    return parser
-
-
-def _add_condition(parser: ArgumentParser, text: str) -> None:
-    parser.add_argument("--if-version", type=count, metavar="VERSION", help=text)

@@ -6,21 +6,15 @@ of its members.
 
 from __future__ import annotations
 
-import argparse
-import re
 from argparse import Namespace
-from decimal import Decimal
-from typing import Final
 
 import trio
 
 from .._errors import ConfigError, RaftError, TransportError
 from .._types import GroupId, NodeId
 from ..manager import DIRECTORY
-from ._arguments import (
-    seconds,
-)
 from ._connect import FoundGroup, Nodes, Report, find_group, open_nodes
+from ._defaults import NO_QUOTA
 from ._node import read_groups
 from ._output import (
     EXIT_OK,
@@ -33,21 +27,6 @@ from ._output import (
     print_line,
     size,
 )
-from ._parsing import (
-    GROUP_HELP,
-    Commands,
-    add_online,
-)
-
-_UNITS: Final = {
-    "": 1,
-    "b": 1,
-    **{f"{letter}b": 1000**power for power, letter in enumerate("kmgt", 1)},
-    **{f"{letter}ib": 1024**power for power, letter in enumerate("kmgt", 1)},
-}
-
-NO_QUOTA: Final = "none"
-
 
 # --- upgrade --------------------------------------------------------------------------------------
 
@@ -149,20 +128,6 @@ def _outcome(row: Report) -> str:
 # --- quota ----------------------------------------------------------------------------------------
 
 
-def parse_size(text: str) -> int | str:
-    """Read ``512MiB``, ``1.5GB``, a number of bytes, or `NO_QUOTA`."""
-    if text.lower() == NO_QUOTA:
-        return NO_QUOTA
-    found = re.fullmatch(r"([0-9]{1,19}(?:\.[0-9]{1,9})?) ?([a-z]*)", text.strip().lower())
-    if found is not None and found[2] in _UNITS:
-        count = Decimal(found[1]) * _UNITS[found[2]]
-        if 1 <= count < 1 << 63 and (found[2] not in {"", "b"} or "." not in found[1]):
-            return int(count)
-    raise argparse.ArgumentTypeError(
-        f"{text!r} is not a size: write a number of bytes, 500MB, 2GiB, or {NO_QUOTA}"
-    )
-
-
 async def quota(options: Namespace) -> int:
     async with open_nodes(options) as cluster:
         group = await find_group(cluster, options.name)
@@ -174,37 +139,3 @@ async def quota(options: Namespace) -> int:
     limit = "and has no quota" if found["limit"] is None else f"of {size(found['limit'])}"
     text = f"group {group.label} uses {size(found['used'])} {limit}"
     return finish(options, {"group": group.id, **found}, [text])
-
-
-# --- arguments ------------------------------------------------------------------------------------
-
-
-def add_commands(commands: Commands) -> None:
-    _add_upgrade(commands)
-    _add_quota(commands)
-
-
-def _add_upgrade(commands: Commands) -> None:
-    parser = add_online(
-        commands, "upgrade", upgrade, "upgrade groups to the newest version of their class"
-    )
-    parser.add_argument("name", metavar="NAME", nargs="?", help=GROUP_HELP)
-    parser.add_argument("--all", action="store_true", help="all groups of the cluster")
-    parser.add_argument(
-        "--force", action="store_true", help="upgrade even if that stops replicas with older code"
-    )
-    parser.add_argument(
-        "--timeout",
-        type=seconds,
-        default=600.0,
-        metavar="SECONDS",
-        help="timeout per group (default: 600)",
-    )
-
-
-def _add_quota(commands: Commands) -> None:
-    parser = add_online(commands, "quota", quota, "show or set the size limit of a group")
-    parser.add_argument("name", metavar="NAME", help=GROUP_HELP)
-    parser.add_argument(
-        "size", metavar="SIZE", nargs="?", type=parse_size, help="500MB, 2GiB, or none"
-    )

@@ -11,7 +11,6 @@ import attrs
 from .._errors import ConfigError, TransportError
 from .._types import NodeId
 from ..client import PlannedMove, describe_blocked, follow_moves, read_move
-from ._arguments import PerNode, node_ids
 from ._connect import connect
 from ._output import (
     EXIT_OK,
@@ -24,7 +23,6 @@ from ._output import (
     print_stderr,
     table,
 )
-from ._parsing import Commands, add_online
 
 
 async def _call(options: Namespace, method: str, *arguments: Any) -> Any:
@@ -126,41 +124,3 @@ async def forget_store(options: Namespace) -> int:
         lines.append(f"no response from: {listed(missed)}. Run this again when all nodes are up")
     document = {"node": options.forgotten, "asked": asked, "missed": missed}
     return finish(options, document, lines, EXIT_PROBLEM if missed else EXIT_OK)
-
-
-def add_commands(commands: Commands) -> None:
-    plan = add_online(
-        commands, "plan", show_moves, "show which replicas `rebalance` would move, and why"
-    )
-    rebalance = add_online(
-        commands, "rebalance", show_moves, "move replicas of named groups between nodes"
-    )
-    for moving in (plan, rebalance):
-        moving.add_argument(
-            "--without",
-            type=node_ids,
-            action=PerNode,
-            default=[],
-            metavar="3",
-            help="move all replicas off these nodes, until the next rebalance",
-        )
-    rebalance.add_argument("--wait", action="store_true", help="follow the moves to their end")
-
-    text = "move all groups off a node for good, and wait until it may be stopped"
-    retire = add_online(commands, "decommission", decommission, text)
-    retire.add_argument("retired", type=int, metavar="NODE", help="the id of that node")
-    retire.add_argument("--cancel", action="store_true", help="let the node have groups again")
-    retire.add_argument(
-        "--force",
-        action="store_true",
-        help="accept fewer replicas or less zone safety, and leave behind what cannot move",
-    )
-
-    for forget in (
-        add_online(commands, "forget-node", forget_node, "forget a node that is permanently gone"),
-        add_online(commands, "forget-store", forget_store, "let a node rejoin with an empty disk"),
-    ):
-        forget.add_argument("forgotten", type=int, metavar="NODE", help="the id of that node")
-        forget.add_argument(
-            "--force", action="store_true", help="give up its replicas, even a group's last one"
-        )

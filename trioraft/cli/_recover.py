@@ -51,14 +51,8 @@ from ..storage import (
     make_directories,
 )
 from ..transport import TcpTransportConfig, TlsConfig, check_distinct
-from ._arguments import (
-    PerNode,
-    new_directories,
-    pairs,
-    path_text,
-)
 from ._connect import certificates_in
-from ._floor import add_floor_option, choose_floor, floor_lines
+from ._floor import choose_floor, floor_lines
 from ._fsck import compare, present_members
 from ._names import ids_in_directories
 from ._output import (
@@ -71,12 +65,6 @@ from ._output import (
     position,
     print_line,
     progress,
-)
-from ._parsing import (
-    Commands,
-    add_command,
-    connection_options,
-    group_filter,
 )
 
 PROBE_TIMEOUT: Final = 3.0
@@ -584,58 +572,3 @@ async def make_joining(report: DirectoryReport, targets: Mapping[NodeId, str]) -
     purpose = f"to join the groups of node {node.node_id} ({crc32(repr(keys).encode()):08x})"
     await make_nodes(targets, node.cluster_id, storage_kind(report), purpose, fill)
     return keys
-
-
-# --- arguments ------------------------------------------------------------------------------------
-
-
-def add_commands(commands: Commands) -> None:
-    recover = add_command(
-        commands,
-        "recover",
-        run,
-        "force recovery after the permanent loss of a majority",
-        group_filter(),
-        connection_options("certificates"),
-    )
-    recover.add_argument(
-        "directories",
-        metavar="DIR",
-        nargs="+",
-        type=path_text,
-        help="the surviving node's data directory, followed by those of other survivors, whose"
-        " logs may be more up to date",
-    )
-    recover.add_argument(
-        "--as-only-voter",
-        action="store_true",
-        help="make the first node the only member of each group that has lost its majority",
-    )
-    recover.add_argument(
-        "--new-node",
-        metavar="NODE=DIR",
-        nargs="+",
-        type=new_directories,
-        action=PerNode,
-        default=[],
-        help="create data directories for nodes that will join the recovered groups",
-    )
-    recover.add_argument(
-        "--address",
-        metavar="NODE=ADDRESS",
-        type=pairs,
-        action=PerNode,
-        default=[],
-        help="the address at which to probe a member, if the directories do not have it",
-    )
-    recover.add_argument(
-        "--force",
-        action="store_true",
-        help="also recover groups whose majority responds. DANGER: causes split brain, with the"
-        " old and the new group accepting different writes",
-    )
-    add_floor_option(recover)
-    recover.add_argument(
-        "--dry-run", action="store_true", help="show the plan without changing anything"
-    )
-    recover.add_argument("--yes", action="store_true", help="do not ask for confirmation")

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import difflib
 import json
 import logging
 import os
 import sys
-from argparse import BooleanOptionalAction, Namespace
+from argparse import Namespace
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any
 
 import trio
 
@@ -20,14 +19,10 @@ from ..serve import (
     Override,
     Setting,
     check_files,
-    nearest_key,
     resolve,
     run_node,
 )
 from ._output import EXIT_OK, EXIT_PROBLEM, EXIT_UNUSABLE, finish, print_error
-from ._parsing import Commands, add_command
-
-_OWN_FLAGS: Final = ("--check", "--config", "--help", "--json", "--set", "--watch-stdin")
 
 
 def serve(options: Namespace) -> int:
@@ -81,21 +76,6 @@ def _overrides(options: Namespace) -> Iterator[Override]:
             yield Override(key.name, given, key.flag)
 
 
-def _explain_unknown(words: list[str]) -> str:
-    """Suggest a flag. Values are not quoted, because one may be a token."""
-    flag = next((word.partition("=")[0] for word in words if word.startswith("-")), None)
-    if flag is None:
-        return "serve takes one file, and a flag takes one value: separate several with commas"
-    key = nearest_key(flag.lstrip("-"))
-    if own := difflib.get_close_matches(flag, _OWN_FLAGS, n=1, cutoff=0.8):
-        advice = f"did you mean {own[0]}?"
-    elif key.is_secret:
-        advice = f"other users can read a command line: set {key.variable}"
-    else:
-        advice = f"did you mean {key.flag}{'=VALUE' if '.' in key.name else ''}?"
-    return f"{flag}: unknown flag: {advice}"
-
-
 def _line(setting: Setting) -> str:
     """Format a setting as TOML, with its source as a comment."""
     if setting.value is None or setting.is_masked:
@@ -110,42 +90,3 @@ def _toml(value: Any) -> str:
         pairs = ", ".join(f"{_toml(name)} = {_toml(each)}" for name, each in value.items())
         return f"{{{pairs}}}"
     return json.dumps(value, ensure_ascii=False)
-
-
-def add_commands(commands: Commands) -> None:
-    parser = add_command(commands, "serve", serve, "run a node")
-    parser.set_defaults(explain_unknown=_explain_unknown)
-    parser.allow_abbrev = False  # a new key must not change what a unit file means
-    parser.epilog = (
-        "Flags override TRIORAFT_* variables, which override the file. --data-dir is data_dir in"
-        " the file, and TRIORAFT_DATA_DIR. Without --check, --json selects JSON logs. See"
-        " docs/configuration.md."
-    )
-    parser.add_argument(
-        "file", nargs="?", metavar="FILE", help="a TOML file [env: TRIORAFT_CONFIG]"
-    )
-    parser.add_argument(
-        "-c", "--config", action="append", default=[], metavar="FILE", help="the same as FILE"
-    )
-    parser.add_argument(
-        "--check", action="store_true", help="validate, print the effective values, and exit"
-    )
-    for key in TOP_KEYS:
-        name = f"key_{key.name}"
-        if key.is_switch:
-            parser.add_argument(key.flag, dest=name, action=BooleanOptionalAction, help=key.help)
-        elif not key.is_secret:
-            metavar = key.name.rpartition("_")[2].upper()
-            parser.add_argument(
-                key.flag, dest=name, action="append", metavar=metavar, help=key.help
-            )
-    parser.add_argument(
-        "--set",
-        action="append",
-        default=[],
-        metavar="KEY=VALUE",
-        help="set any key, as in manager.election_timeout=2s; may be repeated",
-    )
-    parser.add_argument(
-        "--watch-stdin", action="store_true", help="stop when standard input closes (for launchers)"
-    )

@@ -11,11 +11,10 @@ from typing import Final
 import attrs
 
 from .._errors import ConfigError
-from ._client import add_client_command, bounded
+from ._client import bounded
 from ._connect import Report, open_nodes
 from ._doubts import DECISIONS, Channel, Member, Survey, Transaction
 from ._output import EXIT_OK, EXIT_PROBLEM, RefusedError, counted, finish, listed, print_line
-from ._parsing import Commands
 from ._pending import label
 
 _STATES: Final = {
@@ -239,23 +238,3 @@ async def _close(survey: Survey, found: Channel, action: str, seconds: float) ->
         )
     done = "queued again" if action == "resend" else "failed"
     return {"messages": count}, f"the channel is closed, with {counted(count, 'message')} {done}"
-
-
-def add_commands(commands: Commands) -> None:
-    text = "list the cluster's transactions and channels that need an operator"
-    add_client_command(commands, "in-doubt", list_doubts, text)
-    text = "resolve a transaction or channel that is in doubt"
-    parser = add_client_command(commands, "settle", settle, text)
-    parser.add_argument("id", metavar="ID", help="an id from `trioraft in-doubt`")
-    parser.add_argument(
-        "action",
-        choices=("commit", "abort", "resend", "fail"),
-        metavar="ACTION",
-        help="commit or abort for a transaction; resend or fail for a channel's messages",
-    )
-    parser.add_argument("--yes", action="store_true", help="accept the risk that is shown")
-    parser.add_argument(
-        "--force",
-        action="store_true",
-        help="contradict a known decision, preempt a coordinator, or end a working channel",
-    )

@@ -8,10 +8,8 @@ from typing import Any
 
 from .._errors import ConfigError, QueryFailedError, printable
 from ..objects import ReplicatedDatabase
-from ._arguments import utf8
-from ._client import add_client_command, bounded, open_object
+from ._client import bounded, open_object
 from ._output import RefusedError, finish, table
-from ._parsing import GROUP_HELP, Commands, add_optional
 from ._values import parse_arguments, print_row, to_json
 
 
@@ -41,16 +39,3 @@ def _cell(value: Any) -> Any:
     if isinstance(value, float):
         return str(value)
     return "NULL" if value is None else value
-
-
-def add_commands(commands: Commands) -> None:
-    parser = add_client_command(commands, "sql", run, "run a read-only query on a database")
-    parser.add_argument("group", metavar="GROUP", help=GROUP_HELP)
-    parser.add_argument("query", type=utf8, metavar="QUERY", help="one SQL statement")
-    add_optional(
-        parser,
-        "parameters",
-        "PARAMETER",
-        "a value for ?, or NAME=VALUE for :NAME; read as JSON if possible, and otherwise as text",
-        is_repeated=True,
-    )

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from trioraft import ConfigError, WireError, _discovery
 from trioraft.cli._client import _parse_group, check_target
-from trioraft.cli._objects import parse_size
+from trioraft.cli._parsers._groups import parse_size
 from trioraft.cli._s3 import find_endpoint
 from trioraft.cli._values import as_text, parse_arguments
 from trioraft.replicated.values._values import pack

@@ -1,6 +1,6 @@
 """``trioraft backup`` and ``trioraft restore``. `wire._backup_file` defines the file format.
 
-- `_commands`: the arguments and the output.
+- `_commands`: the two commands and their output.
 - `_back_up`: decides which groups a backup needs. `_survey` finds them on the nodes, `_copier`
   copies them, and `_part_file` writes the file.
 - `_cut`: copies the groups that exchange messages as a consistent cut.
@@ -9,6 +9,6 @@
 """
 
 from ._back_up import back_up as back_up
-from ._commands import add_commands as add_commands
+from ._commands import back_up_groups as back_up_groups, restore as restore
 from ._contents import read_contents as read_contents
 from ._restore import make_cluster as make_cluster

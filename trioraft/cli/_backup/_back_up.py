@@ -29,14 +29,13 @@ from ..._types import GroupId, NodeId
 from ...client import PLACED_IDS, Connection
 from ...manager import DIRECTORY
 from ...wire import BackupGaps, GroupCopy
+from .._defaults import BACKUP_TIMEOUT
 from .._names import ids_of
 from .._output import nodes
 from ._copier import Copier, FetchedDirectory
 from ._cut import Cut, CutError
 from ._part_file import PartFile, RunSync
 from ._survey import Dial, Survey, open_tasks
-
-TIMEOUT: Final = 20.0
 
 _OPEN_ROUNDS: Final = 3
 """The number of rounds that accept new groups."""
@@ -77,7 +76,7 @@ async def back_up(
     dial: Dial | None = None,
     groups: Sequence[GroupId | str] = (),
     stale: bool = False,
-    patience: float = TIMEOUT,
+    patience: float = BACKUP_TIMEOUT,
     run_sync: RunSync = trio.to_thread.run_sync,
 ) -> Outcome:
     """Copy groups to a file. The file is also written if the outcome is incomplete.

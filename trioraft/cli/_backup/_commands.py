@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from argparse import ArgumentTypeError, Namespace
+from argparse import Namespace
 from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from copy import copy as shallow_copy
@@ -15,9 +15,8 @@ from ..._types import GroupId, NodeId
 from ...client import PLACED_IDS, Connection
 from ...storage import FileStorage, WalStorage
 from ...wire import GroupCopy
-from .._arguments import PerNode, new_directories, node_ids, path_text, timeout
 from .._connect import connect
-from .._floor import add_floor_option, choose_floor, floor_lines
+from .._floor import choose_floor, floor_lines
 from .._output import (
     EXIT_OK,
     EXIT_PROBLEM,
@@ -30,10 +29,9 @@ from .._output import (
     print_error,
     size,
 )
-from .._parsing import INSECURE_HELP, Commands, add_command, connection_options, group_filter
 from .._recover import IN_DOUBT, directories_of
 from .._s3 import local_sources, local_target
-from ._back_up import TIMEOUT, back_up
+from ._back_up import back_up
 from ._contents import BackupFile, Contents, read_contents
 from ._restore import gaps_of, labels, lacks, make_cluster, name_groups
 
@@ -249,110 +247,3 @@ def _summary(name: str, file: BackupFile) -> str:
     with suppress(ValueError, OverflowError, OSError):  # the node's clock may have been wrong
         text += f", from {datetime.fromtimestamp(file.head.time // 1000, UTC):%Y-%m-%d %H:%M} UTC"
     return text
-
-
-# --- arguments ------------------------------------------------------------------------------------
-
-
-def add_commands(commands: Commands) -> None:
-    _add_backup(commands)
-    _add_restore(commands)
-
-
-def _add_backup(commands: Commands) -> None:
-    parser = add_command(
-        commands,
-        "backup",
-        back_up_groups,
-        "back up all groups of a cluster to a file, or verify a backup",
-        group_filter(),
-        connection_options("cluster", "certificates"),
-    )
-    # NB: with nargs="?", no option could stand between the two.
-    for positional in (
-        parser.add_argument(
-            "address", metavar="ADDRESS", help="[quic://]HOST:PORT or unix:/PATH of a node"
-        ),
-        parser.add_argument(
-            "file", metavar="FILE", type=path_text, help="a new file, or s3://BUCKET/NAME"
-        ),
-    ):
-        positional.required = False
-    parser.add_argument(
-        "--verify",
-        metavar="FILE",
-        nargs="+",
-        type=path_text,
-        help="check these backups and list their groups; takes no ADDRESS",
-    )
-    parser.add_argument(
-        "--stale",
-        action="store_true",
-        help="use the replicas' local state, however stale; works without a leader",
-    )
-    parser.add_argument(
-        "--local", action="store_true", help="only the groups of the node at ADDRESS"
-    )
-    parser.add_argument(
-        "--timeout",
-        type=timeout,
-        default=TIMEOUT,
-        metavar="SECONDS",
-        help=f"how long to retry groups that cannot be copied (default: {TIMEOUT:g})",
-    )
-    parser.add_argument("--insecure", action="store_true", help=INSECURE_HELP)
-
-
-def _members(text: str) -> tuple[GroupId, list[NodeId]]:
-    group, _, voters = text.partition("=")
-    if not (group.isascii() and group.isdecimal() and voters and (found := node_ids(voters))):
-        raise ArgumentTypeError(f"{text!r} is not a group id with its nodes, such as 7=1,2,3")
-    return int(group), found
-
-
-def _add_restore(commands: Commands) -> None:
-    parser = add_command(
-        commands,
-        "restore",
-        restore,
-        "create the data directories of a new cluster from backups",
-        group_filter(),
-    )
-    parser.add_argument(
-        "file",
-        metavar="FILE",
-        type=path_text,
-        help="a backup: a file, or s3://BUCKET/NAME. More may follow",
-    )
-    parser.set_defaults(more_files=[])
-    parser.add_argument(
-        "--into",
-        metavar="NODE=DIR",
-        nargs="+",
-        type=new_directories,
-        action=PerNode,
-        required=True,
-        help="a new directory for each node of the new cluster: 1=data-1 2=data-2 3=data-3",
-    )
-    parser.add_argument(
-        "--cluster",
-        metavar="NAME",
-        help="the new cluster id (default: the old one with a random suffix)",
-    )
-    parser.add_argument(
-        "--incomplete", action="store_true", help="restore what there is, if groups are missing"
-    )
-    parser.add_argument(
-        "--members",
-        metavar="GROUP=NODES",
-        type=_members,
-        action="append",
-        default=[],
-        help="the voters of a numbered group, as in 7=1,2,3; may be repeated",
-    )
-    add_floor_option(parser)
-    parser.add_argument(
-        "--file-storage",
-        action="store_true",
-        help="create directories for FileStorage instead of WalStorage",
-    )

@@ -1,3 +1,3 @@
 """``trioraft dev``: a local cluster of ``trioraft serve`` processes."""
 
-from ._command import add_commands as add_commands
+from ._command import run as run

@@ -21,7 +21,6 @@ from ..._errors import ConfigError, GroupExistsError, RaftError
 from ..._paths import absolute_path
 from ..._types import NodeId
 from ...client import connect_node
-from .._arguments import path_text
 from .._output import (
     EXIT_OK,
     EXIT_PROBLEM,
@@ -33,8 +32,7 @@ from .._output import (
     print_stderr,
     table,
 )
-from .._parsing import Commands, add_command
-from ._plan import NODES_DEFAULT, NODES_MAX, Plan, make_plan
+from ._plan import Plan, make_plan
 from ._processes import NodeProcesses
 
 _GROUPS: Final = {"kv": "Map", "locks": "Lock"}
@@ -43,42 +41,6 @@ _GROUPS: Final = {"kv": "Map", "locks": "Lock"}
 _START_TIMEOUT: Final = 120.0
 _POLL_INTERVAL: Final = 0.1
 _HELD_LINES_MAX: Final = 100
-
-
-def add_commands(commands: Commands) -> None:
-    dev = add_command(commands, "dev", run, "run a local cluster for development, until Ctrl-C")
-    dev.add_argument(
-        "--nodes",
-        type=int,
-        choices=range(1, NODES_MAX + 1),
-        metavar="N",
-        help=f"the number of nodes, from 1 to {NODES_MAX} (default: {NODES_DEFAULT})",
-    )
-    dev.add_argument(
-        "--data-dir",
-        type=path_text,
-        metavar="DIR",
-        help="keep the data in this directory (default: a temporary one)",
-    )
-    dev.add_argument(
-        "--objects",
-        action="append",
-        default=[],
-        metavar="MODULE:CLASS",
-        help="a Replicated class to host besides the built-in types; may be repeated",
-    )
-    dev.add_argument(
-        "--port",
-        type=int,
-        help="the first of two consecutive ports per node, or 0 for any free ports (default: 5001"
-        " and up, with the pages from 8001, if these are free)",
-    )
-    dev.add_argument(
-        "--log-level",
-        choices=("debug", "info", "warning", "error"),
-        default="warning",
-        help="show the nodes' log records from this level up (default: %(default)s)",
-    )
 
 
 def run(options: argparse.Namespace) -> int:

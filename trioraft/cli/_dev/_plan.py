@@ -15,11 +15,10 @@ import attrs
 from ..._errors import ConfigError
 from ..._types import NodeId
 from ...serve import Override, resolve
+from .._defaults import NODES_DEFAULT, NODES_MAX
 from .._output import counted
 
 HOST: Final = "127.0.0.1"
-NODES_DEFAULT: Final = 3
-NODES_MAX: Final = 9
 
 _FIRST_PORT, _FIRST_PAGE_PORT = 5001, 8001
 

@@ -7,9 +7,10 @@ import os
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeAlias
 
-from ._arguments import id_or_name
-from ._connect import FILES, NODE
-from ._output import listed
+from ..._discovery import DEFAULT_ADDRESS, FILES
+from .._arguments import id_or_name, timeout
+from .._defaults import TIMEOUT
+from .._output import listed
 
 EXIT_CODES_HELP: Final = (
     "Exit codes: 0 success; 1 a problem was found, or the request was rejected; 2 usage error, or"
@@ -19,7 +20,7 @@ EXIT_CODES_HELP: Final = (
 INSECURE_HELP: Final = "allow a connection to another host without TLS"
 _NODE_HELP: Final = (
     "[quic://]HOST:PORT or unix:/PATH of a node, or several with commas (default: a running"
-    f" `trioraft dev`, else {NODE})"
+    f" `trioraft dev`, else {DEFAULT_ADDRESS})"
 )
 GROUP_HELP: Final = "the id or name of a group"
 
@@ -74,6 +75,21 @@ def add_online(
     connection = connection_options("node", "cluster", "certificates")
     connection.add_argument("--insecure", action="store_true", help=INSECURE_HELP)
     return add_command(commands, name, run, text, *shared, connection)
+
+
+def add_client_command(
+    commands: Commands, name: str, run: Run, text: str
+) -> argparse.ArgumentParser:
+    """Add a command that has ``--timeout``."""
+    parser = add_online(commands, name, run, text)
+    parser.add_argument(
+        "--timeout",
+        type=timeout,
+        default=TIMEOUT,
+        metavar="SECONDS",
+        help=f"the longest wait for each request, with its retries (default: {TIMEOUT:g})",
+    )
+    return parser
 
 
 def add_optional(

@@ -1,0 +1,12 @@
+"""The arguments and help texts of all commands, with one module per task.
+
+`_parts` has the building blocks that they share.
+"""
+
+from typing import Final
+
+from . import _data, _groups, _monitoring, _nodes, _repair, _running, _setup
+from ._parts import EXIT_CODES_HELP as EXIT_CODES_HELP
+
+TASKS: Final = (_running, _data, _monitoring, _groups, _nodes, _repair, _setup)
+"""The modules that have commands, in the order of ``--help``."""

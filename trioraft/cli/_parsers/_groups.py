@@ -1,0 +1,172 @@
+"""The parsers of the commands that manage groups."""
+
+from __future__ import annotations
+
+import argparse
+import re
+from decimal import Decimal
+from typing import Final
+
+from .. import (
+    _node,
+    _objects,
+)
+from .._arguments import (
+    Once,
+    PerNode,
+    node_ids,
+    pairs,
+    seconds,
+)
+from .._defaults import (
+    NO_QUOTA,
+)
+from ._parts import (
+    GROUP_HELP,
+    Commands,
+    add_online,
+    group_argument,
+)
+
+_UNITS: Final = {
+    "": 1,
+    "b": 1,
+    **{f"{letter}b": 1000**power for power, letter in enumerate("kmgt", 1)},
+    **{f"{letter}ib": 1024**power for power, letter in enumerate("kmgt", 1)},
+}
+
+
+def add_commands(commands: Commands) -> None:
+    _add_create_group(commands)
+    _add_resize_group(commands)
+    _add_delete_group(commands)
+    _add_change_members(commands)
+    _add_transfer(commands)
+    _add_snapshot(commands)
+    _add_upgrade(commands)
+    _add_quota(commands)
+
+
+def _add_create_group(commands: Commands) -> None:
+    create = add_online(commands, "create-group", _node.create_group, "create a named group")
+    create.add_argument("name", metavar="NAME", help="the name of the new group")
+    create.add_argument("class_name", metavar="CLASS", help="the name of its Replicated class")
+    create.add_argument(
+        "--replicas", type=int, default=3, metavar="N", help="the number of replicas (default: 3)"
+    )
+
+
+def _add_resize_group(commands: Commands) -> None:
+    resize = add_online(
+        commands, "resize-group", _node.resize_group, "increase the replica count of a named group"
+    )
+    resize.add_argument("name", metavar="NAME", help="the name of the group")
+    resize.add_argument(
+        "--replicas", type=int, required=True, metavar="N", help="the new number of replicas"
+    )
+
+
+def _add_delete_group(commands: Commands) -> None:
+    text = "delete a named group on all nodes, including its last copy"
+    delete = add_online(commands, "delete-group", _node.delete_group, text)
+    delete.add_argument("name", metavar="NAME", help="the name of the group")
+    delete.add_argument("--yes", action="store_true", help="confirm that its data will be lost")
+
+
+def _add_change_members(commands: Commands) -> None:
+    change = add_online(
+        commands,
+        "change-members",
+        _node.change_members,
+        "change the membership of a group",
+        group_argument(),
+    )
+    change.add_argument(
+        "--voters",
+        type=node_ids,
+        action=PerNode,
+        metavar="1,2,4",
+        help="the complete new set of voters",
+    )
+    change.add_argument(
+        "--learners",
+        type=node_ids,
+        action=PerNode,
+        metavar="5",
+        help="the complete new set of learners",
+    )
+    change.add_argument(
+        "--add",
+        type=pairs,
+        action=PerNode,
+        default=[],
+        metavar="4=HOST:PORT",
+        help="the address of a new node; may be repeated",
+    )
+
+
+def _add_transfer(commands: Commands) -> None:
+    parser = add_online(
+        commands,
+        "transfer",
+        _node.transfer,
+        "transfer the leadership of a group",
+        group_argument(),
+    )
+    parser.add_argument(
+        "--to",
+        type=int,
+        action=Once,
+        metavar="NODE",
+        help="the new leader (default: the most up-to-date voter)",
+    )
+
+
+def _add_snapshot(commands: Commands) -> None:
+    add_online(
+        commands,
+        "snapshot",
+        _node.take_snapshot,
+        "take a snapshot of a group now",
+        group_argument(),
+    )
+
+
+def _add_upgrade(commands: Commands) -> None:
+    parser = add_online(
+        commands, "upgrade", _objects.upgrade, "upgrade groups to the newest version of their class"
+    )
+    parser.add_argument("name", metavar="NAME", nargs="?", help=GROUP_HELP)
+    parser.add_argument("--all", action="store_true", help="all groups of the cluster")
+    parser.add_argument(
+        "--force", action="store_true", help="upgrade even if that stops replicas with older code"
+    )
+    parser.add_argument(
+        "--timeout",
+        type=seconds,
+        default=600.0,
+        metavar="SECONDS",
+        help="timeout per group (default: 600)",
+    )
+
+
+def _add_quota(commands: Commands) -> None:
+    parser = add_online(commands, "quota", _objects.quota, "show or set the size limit of a group")
+    parser.add_argument("name", metavar="NAME", help=GROUP_HELP)
+    parser.add_argument(
+        "size", metavar="SIZE", nargs="?", type=parse_size, help="500MB, 2GiB, or none"
+    )
+
+
+def parse_size(text: str) -> int | str:
+    """Read ``512MiB``, ``1.5GB``, a number of bytes, or `NO_QUOTA`."""
+    if text.lower() == NO_QUOTA:
+        return NO_QUOTA
+    found = re.fullmatch(r"([0-9]{1,19}(?:\.[0-9]{1,9})?) ?([a-z]*)", text.strip().lower())
+    if found is not None and found[2] in _UNITS:
+        count = Decimal(found[1]) * _UNITS[found[2]]
+        if 1 <= count < 1 << 63 and (found[2] not in {"", "b"} or "." not in found[1]):
+            return int(count)
+    raise argparse.ArgumentTypeError(
+        f"{text!r} is not a size: write a number of bytes, 500MB, 2GiB, or {NO_QUOTA}"
+    )

@@ -1,0 +1,91 @@
+"""The parsers of the commands that add, drain and remove nodes."""
+
+from __future__ import annotations
+
+from .. import (
+    _admit,
+    _node,
+    _placement,
+)
+from .._arguments import (
+    PerNode,
+    node_ids,
+)
+from ._parts import (
+    Commands,
+    add_client_command,
+    add_online,
+)
+
+
+def add_commands(commands: Commands) -> None:
+    _add_admit(commands)
+    _add_placement_commands(commands)
+    _add_mark_ready(commands)
+
+
+def _add_admit(commands: Commands) -> None:
+    text = "let a new node join, or list those that wait"
+    parser = add_client_command(commands, "admit", _admit.admit, text)
+    parser.add_argument("admitted", type=int, nargs="?", metavar="NODE", help="the new node's id")
+    parser.add_argument("--cancel", action="store_true", help="withdraw an unused admission")
+
+
+def _add_placement_commands(commands: Commands) -> None:
+    plan = add_online(
+        commands,
+        "plan",
+        _placement.show_moves,
+        "show which replicas `rebalance` would move, and why",
+    )
+    rebalance = add_online(
+        commands, "rebalance", _placement.show_moves, "move replicas of named groups between nodes"
+    )
+    for moving in (plan, rebalance):
+        moving.add_argument(
+            "--without",
+            type=node_ids,
+            action=PerNode,
+            default=[],
+            metavar="3",
+            help="move all replicas off these nodes, until the next rebalance",
+        )
+    rebalance.add_argument("--wait", action="store_true", help="follow the moves to their end")
+
+    text = "move all groups off a node for good, and wait until it may be stopped"
+    retire = add_online(commands, "decommission", _placement.decommission, text)
+    retire.add_argument("retired", type=int, metavar="NODE", help="the id of that node")
+    retire.add_argument("--cancel", action="store_true", help="let the node have groups again")
+    retire.add_argument(
+        "--force",
+        action="store_true",
+        help="accept fewer replicas or less zone safety, and leave behind what cannot move",
+    )
+
+    for forget in (
+        add_online(
+            commands,
+            "forget-node",
+            _placement.forget_node,
+            "forget a node that is permanently gone",
+        ),
+        add_online(
+            commands,
+            "forget-store",
+            _placement.forget_store,
+            "let a node rejoin with an empty disk",
+        ),
+    ):
+        forget.add_argument("forgotten", type=int, metavar="NODE", help="the id of that node")
+        forget.add_argument(
+            "--force", action="store_true", help="give up its replicas, even a group's last one"
+        )
+
+
+def _add_mark_ready(commands: Commands) -> None:
+    add_online(
+        commands,
+        "mark-ready",
+        _node.mark_ready,
+        "let /health/ready pass although a group has not replayed its log",
+    )
