@@ -1,16 +1,16 @@
-"""Backups to and from ``s3://``, against a real server on loopback."""
+"""Backups to and from ``s3://``, against moto's server on loopback."""
 
 from __future__ import annotations
 
 import os
 import random
-import shutil
 import socket
 import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -18,13 +18,14 @@ import pytest
 import trio
 
 import trioraft
+from tests import progress
 from tests.cli.kit import Ran, run
 from trioraft import ConfigError, StorageError
 from trioraft.cli import _s3
 from trioraft.objects import Map
 
-KEY, SECRET, TOKEN = "test-key", "test-secret", "test-token"
-HEALTH = b"GET /minio/health/cluster HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"
+# With a session token, moto looks for a key among those of roles, unless it has this prefix.
+KEY, SECRET, TOKEN = "AKIA-test-key", "test-secret", "test-token"
 
 
 def free_ports(wanted: int) -> list[int]:
@@ -51,42 +52,28 @@ def environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Non
         yield
 
 
-async def wait_until_ready(port: int, process: subprocess.Popen[bytes]) -> None:
-    with trio.fail_after(30):
-        while process.poll() is None:
-            try:
-                async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
-                    await stream.send_all(HEALTH)
-                    if b" 200 " in await stream.receive_some():
-                        return
-            except (OSError, trio.BrokenResourceError):
-                pass
-            await trio.sleep(0.05)
-    pytest.fail("MinIO has exited")
-
-
 @pytest.fixture
-def server(environment: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Any]:
-    """MinIO, with the bucket ``backups``."""
-    if (program := shutil.which("minio")) is None:
-        pytest.skip("needs an S3 server: put `minio` on PATH (conda-forge: minio-server)")
-    (tmp_path / "minio" / "backups").mkdir(parents=True)
-    [port] = free_ports(1)
-    settings = {
-        "HOME": str(tmp_path),
-        "MINIO_ROOT_USER": KEY,
-        "MINIO_ROOT_PASSWORD": SECRET,
-        "MINIO_UPDATE": "off",
-        "MINIO_BROWSER": "off",
-    }
-    words = [program, "server", "--quiet", "--address", f"127.0.0.1:{port}", tmp_path / "minio"]
-    with subprocess.Popen(words, env=settings, stdout=subprocess.DEVNULL) as process:
+def server(environment: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """The process of an S3 server with the bucket ``backups``."""
+    if not find_spec("moto"):
+        pytest.skip("needs an S3 server: install the dependency group `test-full`")
+    command = [sys.executable, "-P", Path(__file__).with_name("s3_server.py"), KEY, SECRET]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         try:
-            trio.run(wait_until_ready, port, process)
+            with progress.kill_if_stalled(process):
+                port = int(process.stdout.readline())
             monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{port}")
             yield process
         finally:
             process.kill()
+
+
+def stored_names() -> list[str]:
+    """List the bucket without the code under test."""
+    from obstore.store import S3Store
+
+    store = S3Store("backups", client_options={"allow_http": True})
+    return [each["path"] for each in store.list().collect()]
 
 
 def node(cluster_id: str, home: Path, address: str) -> Any:
@@ -117,18 +104,19 @@ def download(url: str) -> bytes:
     return trio.run(work)
 
 
+@pytest.mark.processes
 def test_a_cluster_is_backed_up_verified_and_restored(server: Any, tmp_path: Path) -> None:
     url, address = "s3://backups/daily/ä b+c.backup", f"127.0.0.1:{free_ports(1)[0]}"
 
     async def back_up() -> list[Ran]:
-        with trio.fail_after(60):
+        with progress.fail_if_stalled():
             async with node("old", tmp_path / "old", address) as manager:
                 await manager.add_group(1, store := Map(), members={1})
                 await store.put("key", "value")
                 return [await trio.to_thread.run_sync(run, "backup", address, url) for _ in "12"]
 
     async def read() -> Any:
-        with trio.fail_after(60):
+        with progress.fail_if_stalled():
             async with node("new", tmp_path / "new", address) as manager:
                 await manager.add_group(1, store := Map(), members={1})
                 return await store.get("key")
@@ -136,7 +124,7 @@ def test_a_cluster_is_backed_up_verified_and_restored(server: Any, tmp_path: Pat
     first, second = trio.run(back_up)
     assert (first.code, first.err, f"{url}: 1 group" in first.out) == (0, "", True)
     assert (second.code, f"{url}: the object already exists" in second.err) == (1, True)
-    assert (tmp_path / "minio/backups/daily/ä b+c.backup/xl.meta").exists()
+    assert stored_names() == ["daily/ä b+c.backup"]
     assert run("backup", "--verify", url, "--json").document["files"][0]["file"] == url
     into = "--into", f"1={tmp_path / 'new'}"
     ran = run("restore", url, "--cluster", "new", *into)
@@ -147,6 +135,7 @@ def test_a_cluster_is_backed_up_verified_and_restored(server: Any, tmp_path: Pat
     assert not [*(tmp_path / "tmp").iterdir()]
 
 
+@pytest.mark.processes
 def test_errors_name_the_cause_and_no_secret(server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     for url, changed, expected in [
         ("s3://nothing/a", {}, "the bucket does not exist"),
@@ -163,7 +152,8 @@ def test_errors_name_the_cause_and_no_secret(server: Any, monkeypatch: pytest.Mo
         assert "test-" not in ran.out + ran.err
 
 
-def test_large_objects_races_and_failed_uploads(server: Any, tmp_path: Path) -> None:
+@pytest.mark.processes
+def test_large_objects_races_and_failed_uploads(server: Any) -> None:
     data = random.Random(1).randbytes(2 * _s3.PART_BYTES + 1)
     upload("s3://backups/large", data)
     assert download("s3://backups/large") == data
@@ -172,9 +162,13 @@ def test_large_objects_races_and_failed_uploads(server: Any, tmp_path: Path) -> 
         upload("s3://backups/race", data, lambda: upload("s3://backups/race", b"first"))
     assert download("s3://backups/race") == b"first"
 
+    def end_server() -> None:
+        assert stored_names() == ["large", "race"]
+        server.kill()
+        server.wait()
+
     with pytest.raises(StorageError, match="cannot be reached") as failed:
-        upload("s3://backups/failed", data, lambda: (server.kill(), server.wait()))
-    assert not (tmp_path / "minio/backups/failed").exists()
+        upload("s3://backups/failed", data, end_server)
     for error in (lost, failed):
         assert Path(str(error.value).partition("The backup is kept in ")[2]).read_bytes() == data
 

@@ -91,7 +91,9 @@ def test_pytest_trio_gets_only_the_async_tests(tmp_path: Path) -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.skipif(not find_spec("pytest_asyncio"), reason="pytest-asyncio is not installed")
+@pytest.mark.skipif(
+    not find_spec("pytest_asyncio"), reason="needs the dependency group `test-full`"
+)
 @pytest.mark.parametrize("mode", ["strict", "auto"])
 def test_under_pytest_asyncio(tmp_path: Path, mode: str) -> None:
     plugins = "-ppytest_trio.plugin", "-ppytest_asyncio.plugin"
