@@ -2,40 +2,60 @@
 
 from __future__ import annotations
 
+import compileall
 import io
 import json
 import os
+import shutil
 import subprocess
 import sys
 import zipfile
 from pathlib import Path
 from typing import Any, Final
 
+from tests import progress
+
 ROOT: Final = Path(__file__).parents[2]
 PROGRAMS: Final = Path(__file__).parent / "programs"
 
-RELEASES: Final = ("b8069af", "39edcf2")
-"""Oldest first. Add each new release here and to docs/support.md."""
+RELEASES: Final = ("b8069af", "39edcf2", "d51722c2")
+"""Oldest first. Add each new release here, to `LEVELS` and to docs/support.md."""
+
+LEVELS: Final = {"39edcf2": 0, "d51722c2": 4}
+"""The feature level of each release whose nodes can be in one cluster with current ones."""
 
 
 class NoHistoryError(Exception):
-    """A release is not available: this is an sdist or a shallow clone."""
+    """A release is not available: this is a source archive or a shallow clone."""
 
 
 def unpack(into: Path, commit: str = RELEASES[-1]) -> None:
-    """Extract a release into a directory.
+    """Extract a release into a directory, and byte-compile its library.
 
     Raises:
-        NoHistoryError: git does not have it.
+        NoHistoryError: the history that contains it is missing. A full clone must have it.
     """
-    command = ["git", "archive", "--format=zip", commit, "trioraft", "examples", "docs/api.rst"]
-    try:
-        packed = subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError) as error:
-        text = f"release {commit[:7]} is not available: clone the project with its full history"
-        raise NoHistoryError(text) from error
-    with zipfile.ZipFile(io.BytesIO(packed)) as archive:
+    missing = f"release {commit} needs the git history, but"
+    # Without this check, git would use a repository in which the source archive was unpacked.
+    if not (ROOT / ".git").exists():
+        raise NoHistoryError(f"{missing} this is not a clone")
+    if shutil.which("git") is None:
+        raise NoHistoryError(f"{missing} git is not installed")
+    packed = _git("archive", "--format=zip", commit, "trioraft", "examples", "docs/api.rst")
+    if packed.returncode:
+        if _git("rev-parse", "--is-shallow-repository").stdout.strip() == b"true":
+            raise NoHistoryError(f"{missing} this clone is shallow: run `git fetch --unshallow`")
+        if _git("cat-file", "-e", f"{RELEASES[0]}^{{commit}}").returncode:
+            raise NoHistoryError(f"{missing} this repository has another history")
+        raise RuntimeError(f"git cannot export {commit}: {packed.stderr.decode()}")
+    with zipfile.ZipFile(io.BytesIO(packed.stdout)) as archive:
         archive.extractall(into)
+    # With PYTHONDONTWRITEBYTECODE, each process would otherwise compile the library again.
+    compileall.compile_dir(into / "trioraft", quiet=1)
+
+
+def _git(*arguments: str) -> subprocess.CompletedProcess[bytes]:
+    return progress.run(["git", *arguments], cwd=ROOT, capture_output=True)
 
 
 def command(program: str, *arguments: object) -> list[str]:
@@ -51,13 +71,8 @@ def environment(checkout: Path) -> dict[str, str]:
 
 def run(checkout: Path, program: str, *arguments: object) -> Any:
     """Run a program with the code in `checkout`, and return the JSON that it prints."""
-    done = subprocess.run(
-        command(program, *arguments),
-        env=environment(checkout),
-        capture_output=True,
-        text=True,
-        timeout=100,
-        check=False,
+    done = progress.run(
+        command(program, *arguments), env=environment(checkout), capture_output=True, text=True
     )
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)

@@ -14,6 +14,7 @@ import attrs
 import trio
 
 import trioraft
+from tests.progress import fail_if_stalled
 from trioraft._features import FEATURE_LEVEL
 from trioraft.objects import Map
 
@@ -22,7 +23,6 @@ from .releases import ROOT, command, environment
 
 NODES = (1, 2, 3)
 WRITERS = 4
-TIMEOUT = 60
 
 
 @attrs.define
@@ -42,8 +42,7 @@ class Node:
         )
 
     async def stop(self, *, kill: bool = True) -> None:
-        with trio.fail_after(TIMEOUT) as scope:
-            scope.shield = True
+        with trio.CancelScope(shield=True), fail_if_stalled():
             if kill:
                 self.process.kill()
             await self.process.stdin.aclose()
@@ -53,7 +52,7 @@ class Node:
     async def report(self, request: str = "") -> Any:
         """Wait until the node has caught up, and return the state of its replicas."""
         line = b""
-        with trio.fail_after(TIMEOUT):
+        with fail_if_stalled():
             await self.process.stdin.send_all(f"{request}\n".encode())
             while not line.endswith(b"\n"):
                 data = await self.process.stdout.receive_some()
@@ -85,17 +84,18 @@ class Load:
 
     async def advance(self, writes: int) -> None:
         target = len(self.placed) + writes
-        while len(self.placed) < target:
-            self._progress = trio.Event()
-            with trio.fail_after(TIMEOUT):
+        with fail_if_stalled():
+            while len(self.placed) < target:
+                self._progress = trio.Event()
                 await self._progress.wait()
 
 
-async def upgrade_under_load(old: Path, writes: int) -> int:
+async def upgrade_under_load(old: Path, level: int, writes: int) -> int:
     """Run the upgrade, and return the number of acknowledged orders.
 
     Args:
         old: the checkout of the release that the nodes start with.
+        level: the feature level of that release.
         writes: how many orders are placed in each of the eight phases.
     """
     async with AsyncExitStack() as stack:
@@ -108,24 +108,28 @@ async def upgrade_under_load(old: Path, writes: int) -> int:
         await nodes[0].report()
         cluster = await stack.enter_async_context(trioraft.connect(addresses, cluster_id="upgrade"))
         load = Load(cluster.open(DATABASE, Orders), cluster.open(MAP, Map))
+
+        async def reach_level(wanted: int) -> None:
+            for node in nodes:
+                while (await node.report())["levels"] != [wanted] * 2:
+                    await load.advance(10)
+
         async with trio.open_nursery() as nursery:
             for writer in range(WRITERS):
                 nursery.start_soon(load.write, writer)
             await load.advance(writes)
+            await reach_level(level)
             for node in nodes:
                 for each in nodes:
                     levels = (await each.report())["levels"]
-                    assert levels == [0, 0], f"levels {levels} while an old node is a member"
+                    assert levels == [level] * 2, f"levels {levels} while an old node is a member"
                 # Node 1 catches up from an old leader, and later the old node 3 follows a new one.
                 await node.stop(kill=node is nodes[1])
                 await load.advance(writes)
                 await node.start(ROOT)
                 await node.report("lead")
                 await load.advance(writes)
-            with trio.fail_after(TIMEOUT):
-                for node in nodes:
-                    while (await node.report())["levels"] != [FEATURE_LEVEL] * 2:
-                        await load.advance(10)
+            await reach_level(FEATURE_LEVEL)
             await load.advance(writes)
             load.is_over = True
         check(load, [(await node.report("state"))["state"] for node in nodes])

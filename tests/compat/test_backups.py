@@ -1,4 +1,4 @@
-"""Backups of nodes of 39edcf2, made by its command and by today's, restored onto other nodes."""
+"""Backups of old nodes, made by their command and by today's, restored onto other nodes."""
 
 from __future__ import annotations
 
@@ -12,17 +12,18 @@ import pytest
 import trio
 
 import trioraft as tr
+from tests import progress
 from tests.cli.kit import run
 from trioraft.objects import Counter
 from trioraft.wire import BackupGaps, BackupHead, BackupWriter
 
-from .releases import command, environment
+from .releases import LEVELS, command, environment
 
 pytestmark = pytest.mark.processes
 
 
 async def values_in(directory: Path) -> dict[str, int]:
-    with trio.fail_after(60):
+    with progress.fail_if_stalled():
         async with tr.open_manager(
             node_id=7,
             cluster_id="new",
@@ -35,17 +36,19 @@ async def values_in(directory: Path) -> dict[str, int]:
             return {name: await node.open(name, Counter).add(0) for name in names}
 
 
-def test_old_nodes_and_old_files(release: Callable[[str], Path], tmp_path: Path) -> None:
-    checkout = release("39edcf2")
+@pytest.mark.parametrize("commit", LEVELS)
+def test_old_nodes_and_old_files(
+    commit: str, release: Callable[[str], Path], tmp_path: Path
+) -> None:
+    checkout = release(commit)
+    # The command of 39edcf2 copies only the groups of one node.
+    parts = [tmp_path / "first", tmp_path / "second"][: 2 if commit == "39edcf2" else 1]
 
     def old(*words: str | Path) -> int:
         program = [sys.executable, "-m", "trioraft", *words]
-        done = subprocess.run(
-            program, cwd=checkout, env=environment(checkout), timeout=60, check=False
-        )
-        return done.returncode
+        return progress.run(program, cwd=checkout, env=environment(checkout)).returncode
 
-    whole, parts = tmp_path / "whole", [tmp_path / "first", tmp_path / "second"]
+    whole = tmp_path / "whole"
     with subprocess.Popen(
         command("tenants", tmp_path / "old"),
         env=environment(checkout),
@@ -53,7 +56,8 @@ def test_old_nodes_and_old_files(release: Callable[[str], Path], tmp_path: Path)
         stdout=subprocess.PIPE,
     ) as nodes:
         try:
-            addresses = json.loads(nodes.stdout.readline())
+            with progress.kill_if_stalled(nodes):
+                addresses = json.loads(nodes.stdout.readline())
             made = run("backup", addresses[3], whole, "--json")
             assert (made.code, len(made.document["groups"])) == (0, 5), made
             for address, part in zip(addresses, parts, strict=False):
@@ -61,11 +65,12 @@ def test_old_nodes_and_old_files(release: Callable[[str], Path], tmp_path: Path)
         finally:
             nodes.kill()
 
-    verified = run("backup", "--verify", parts[0], "--json")
-    assert verified.code == 1
-    [lacking] = verified.document["missing"]
-    rejected = run("restore", parts[0], "--into", f"7={tmp_path / 'none'}")
-    assert (rejected.code, f"it lacks group {lacking['name']!r}" in rejected.err) == (1, True)
+    if len(parts) > 1:
+        verified = run("backup", "--verify", parts[0], "--json")
+        assert verified.code == 1
+        [lacking] = verified.document["missing"]
+        rejected = run("restore", parts[0], "--into", f"7={tmp_path / 'none'}")
+        assert (rejected.code, f"it lacks group {lacking['name']!r}" in rejected.err) == (1, True)
     for name, files in (("from-whole", [whole]), ("from-parts", parts)):
         assert run("backup", "--verify", *files).code == 0
         assert run("restore", *files, "--cluster=new", f"--into=7={tmp_path / name}").code == 0
@@ -81,13 +86,11 @@ def test_earlier_releases_reject_a_backup_with_a_cut(
     prefix = writer.prefix(gaps)
     path.write_bytes(prefix + start[len(prefix) :] + writer.finish(gaps))
     assert run("backup", "--verify", path).code == 0
-    done = subprocess.run(
+    done = progress.run(
         [sys.executable, "-m", "trioraft", "restore", path, "--into", f"1={tmp_path / 'new'}"],
         cwd=checkout,
         env=environment(checkout),
         capture_output=True,
         text=True,
-        timeout=60,
-        check=False,
     )
     assert (done.returncode, "format version 4" in done.stderr) == (2, True), done.stderr

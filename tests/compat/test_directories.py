@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
+
+from tests import progress
 
 from .releases import RELEASES, ROOT, environment, run
 
@@ -18,9 +19,7 @@ pytestmark = pytest.mark.processes
 
 def fsck(base: Path) -> Any:
     command = [sys.executable, "-m", "trioraft", "fsck", "--json", *sorted(base.iterdir())]
-    done = subprocess.run(
-        command, env=environment(ROOT), capture_output=True, timeout=60, check=False
-    )
+    done = progress.run(command, env=environment(ROOT), capture_output=True)
     assert done.returncode == 0, done.stdout + done.stderr
     return json.loads(done.stdout)
 

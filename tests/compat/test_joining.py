@@ -1,4 +1,4 @@
-"""A new node and a member that runs the previous release."""
+"""A new node and a member that runs an earlier release."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ import sys
 from contextlib import contextmanager
 
 import pytest
+import trio
 
 from examples.launcher.ports import free_ports
-from tests.manager.test_new_nodes import until
+from tests.progress import fail_if_stalled, kill_if_stalled
 from trioraft import ConfigError, load_config, open_node
 from trioraft.manager import why_not_ready
 
@@ -30,7 +31,10 @@ async def main(address):
         server=trioraft.RpcServerConfig(bind_addr=address),
         addresses={1: address},
         placement=trioraft.PlacementConfig(objects=[Counter], directory=[1]),
-    ):
+    ) as manager:
+        if hasattr(manager, "admit"):
+            await manager.create_group("visits", Counter, replicas=1)
+            await manager.admit(4)
         print("up", flush=True)
         await trio.to_thread.run_sync(sys.stdin.read)
 
@@ -47,22 +51,38 @@ def old_member(checkout, address):
         stdout=subprocess.PIPE,
     ) as process:
         try:
-            assert process.stdout.readline() == b"up\n"
+            with kill_if_stalled(process):
+                assert process.stdout.readline() == b"up\n"
             yield
         finally:
             process.kill()
 
 
+def node(directory, settings):
+    own = {"cluster_id": "test", "node_id": 4, "data_dir": str(directory)}
+    return open_node(load_config(overrides=own | settings, environ={}))
+
+
+async def until(condition):
+    with fail_if_stalled():
+        while not condition():
+            await trio.sleep(0.1)
+
+
 async def test_an_old_member_is_named_as_the_cause(release, tmp_path):
     old, new = (f"127.0.0.1:{port}" for port in free_ports(2))
-
-    def node(settings):
-        own = {"cluster_id": "test", "node_id": 4, "data_dir": str(tmp_path)}
-        return open_node(load_config(overrides=own | settings, environ={}))
-
-    with old_member(release(RELEASES[-1]), old):
+    with old_member(release("39edcf2"), old):
         with pytest.raises(ConfigError, match="older release, which does not support joining"):
-            async with node({"join": old, "listen": new}):
+            async with node(tmp_path, {"join": old, "listen": new}):
                 pass
-        async with node({"nodes": {1: old, 4: new}}) as listed:
+        async with node(tmp_path, {"nodes": {1: old, 4: new}}) as listed:
             await until(lambda: "older release" in (why_not_ready(listed) or ""))
+
+
+@pytest.mark.parametrize("commit", RELEASES[2:])
+async def test_a_node_joins_through_an_old_member(commit, release, tmp_path):
+    old, new = (f"127.0.0.1:{port}" for port in free_ports(2))
+    with old_member(release(commit), old):
+        async with node(tmp_path, {"join": old, "listen": new}) as joined:
+            await until(lambda: why_not_ready(joined) is None)
+            assert [group.name for group in await joined.list_groups()] == ["visits"]

@@ -19,6 +19,7 @@ from trioraft.wire import encode_value
 
 from .programs.contents import contents
 from .releases import run
+from .shared import build_once
 
 pytestmark = pytest.mark.processes
 
@@ -26,16 +27,15 @@ KINDS = pytest.mark.parametrize("kind", ["WalStorage", "FileStorage"])
 Histories = dict[str, tuple[Path, Any]]
 
 
-def write_histories(old: Path, base: Path, steps: int, seeds: range) -> Histories:
-    found = run(old, "history", base, steps, *seeds)
-    return {name: (base / name, expected) for name, expected in found.items()}
-
-
 @pytest.fixture(scope="module")
 def histories(
     release: Callable[[str], Path], tmp_path_factory: pytest.TempPathFactory
 ) -> Histories:
-    return write_histories(release("b8069af"), tmp_path_factory.mktemp("old"), 80, range(1, 5))
+    old = release("b8069af")
+    base, found = build_once(
+        tmp_path_factory, "histories", lambda path: run(old, "history", path, 80, *range(1, 5))
+    )
+    return {name: (base / name, expected) for name, expected in found.items()}
 
 
 @pytest.fixture
@@ -89,9 +89,9 @@ async def test_random_histories_are_migrated_whole(histories: Histories, tmp_pat
 
 @pytest.mark.slow
 async def test_many_long_histories(release: Callable[[str], Path], tmp_path: Path) -> None:
-    found = write_histories(release("b8069af"), tmp_path / "old", 300, range(10, 20))
-    for name, (source, expected) in found.items():
-        await check_history(name, source, expected, tmp_path / name)
+    found = run(release("b8069af"), "history", tmp_path / "old", 300, *range(10, 20))
+    for name, expected in found.items():
+        await check_history(name, tmp_path / "old" / name, expected, tmp_path / name)
 
 
 async def simulated(source: Path) -> SimulatedDisk:

@@ -11,17 +11,18 @@ from typing import Any
 import pytest
 import trio
 
+from tests.progress import fail_if_stalled
 from trioraft.manager.placement._directory import ZONES_VERSION
 
-from .releases import ROOT
-from .rolling import TIMEOUT, Node
+from .releases import LEVELS, ROOT
+from .rolling import Node
 
 ZONES = dict(enumerate("aabc", 1))
 
 
 async def agreed(nodes: list[Node], is_done: Callable[[Any], bool] = bool) -> Any:
     """Wait until all replicas of the directory are equal and have no work, and return a report."""
-    with trio.fail_after(TIMEOUT):
+    with fail_if_stalled():
         while True:
             reports = [await node.report() for node in nodes]
             state = reports[0]["state"]
@@ -44,10 +45,11 @@ def is_spread(report: Any) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.processes
-async def test_zones_take_effect_after_the_last_node_is_upgraded(
-    release: Callable[[str], Path],
+@pytest.mark.parametrize("commit", LEVELS)
+async def test_zones_are_in_effect_after_the_last_node_is_upgraded(
+    commit: str, release: Callable[[str], Path]
 ) -> None:
-    old = release("39edcf2")
+    old = release(commit)
     async with AsyncExitStack() as stack:
         base = stack.enter_context(tempfile.TemporaryDirectory(prefix="trioraft-"))
         addresses = [f"unix:{base}/{number}.socket" for number in ZONES]
@@ -60,8 +62,11 @@ async def test_zones_take_effect_after_the_last_node_is_upgraded(
         counts = (await nodes[0].report("add"))["result"]
         for number, node in enumerate(nodes):  # the last one is a learner
             await nodes[number - 1].report("resize first")
-            assert not is_spread(report := await agreed(nodes))
-            assert report["version"] == 2
+            if commit == "39edcf2":  # it has no zones
+                assert not is_spread(report := await agreed(nodes))
+                assert report["version"] == 2
+            else:
+                await agreed(nodes, is_spread)
             await node.stop(kill=False)
             await nodes[number - 1].report(f"create without-{number}")
             await node.start(ROOT)

@@ -1,4 +1,4 @@
-"""Typed values, which feature level 2 added, against the code from before them."""
+"""Typed values, which feature level 2 added, against the code of earlier releases."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import tempfile
 from uuid import UUID, uuid4
 
 import pytest
-import trio
 
 import trioraft
+from tests.progress import fail_if_stalled
 from trioraft.replicated import call_by_name
 
 from .programs.orders import DATABASE
@@ -18,7 +18,7 @@ from .rolling import Node
 LEVEL_1 = "6a3c227"
 """A commit at feature level 1."""
 
-EARLIER = [LEVEL_1, pytest.param(RELEASES[-1], marks=pytest.mark.slow)]
+EARLIER = [LEVEL_1, pytest.param("39edcf2", marks=pytest.mark.slow), *RELEASES[2:]]
 
 pytestmark = pytest.mark.processes
 
@@ -43,10 +43,10 @@ class Orders(trioraft.Replicated):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", [LEVEL_1, RELEASES[-1]])
+@pytest.mark.parametrize("commit", [LEVEL_1, "39edcf2"])
 async def test_a_typed_call_through_an_old_node_is_rejected(release, commit):
     checkout = release(commit)
-    with tempfile.TemporaryDirectory(prefix="trioraft-") as base, trio.fail_after(60):
+    with tempfile.TemporaryDirectory(prefix="trioraft-") as base, fail_if_stalled():
         address = f"unix:{base}/socket"
         node = Node([1, f"{base}/1", address])
         await node.start(checkout)

@@ -1,4 +1,4 @@
-"""Old and new clients share a lock, a queue and a map while the nodes are upgraded to level 3."""
+"""Old and new clients share a lock, a queue and a map while the nodes are upgraded."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ from typing import Any
 import pytest
 import trio
 
+from tests.progress import StalledError, fail_if_stalled
 from trioraft._features import FEATURE_LEVEL
 
-from .releases import RELEASES, ROOT
-from .rolling import TIMEOUT, Node
+from .releases import LEVELS, ROOT
+from .rolling import Node
 
 LEVEL_2 = "3693013f"
 """A commit at feature level 2."""
@@ -37,11 +38,14 @@ async def ask(processes: list[Node], request: str = "") -> list[Any]:
 
 async def poll(processes: list[Node], is_done: Callable[[list[Any]], bool]) -> list[Any]:
     reports = None
-    with trio.move_on_after(2 * TIMEOUT):
-        while not is_done(reports := await ask(processes)):
-            await trio.sleep(0.05)
-        return reports
-    pytest.fail(f"the last reports were {reports}")
+    try:
+        with fail_if_stalled():
+            while not is_done(reports := await ask(processes)):
+                await trio.sleep(0.05)
+    except StalledError as error:
+        error.add_note(f"the last reports were {reports}")
+        raise
+    return reports
 
 
 @asynccontextmanager
@@ -106,7 +110,7 @@ async def check_clients(clients: list[Node]) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 3])
-@pytest.mark.parametrize(("commit", "level"), [(LEVEL_2, 2), (RELEASES[-1], 0)])
+@pytest.mark.parametrize(("commit", "level"), [(LEVEL_2, 2), *LEVELS.items()])
 async def test_the_level_rises_under_holders_workers_and_watchers(
     release: Callable[[str], Path], commit: str, level: int, count: int
 ) -> None:

@@ -16,6 +16,7 @@ from typing import Any, ClassVar
 
 import pytest
 
+from tests.compat.shared import checkout
 from trioraft import CommandFailedError, ConfigError, QuotaExceededError, StorageError
 from trioraft.objects import command, query
 from trioraft.objects._sqlite import _codes, _in_memory
@@ -563,12 +564,7 @@ for index, entry in list(enumerate(log, 1))[applied:]:
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    archive = ["git", "archive", "39edcf2", "trioraft"]
-    if (done := subprocess.run(archive, cwd=ROOT, capture_output=True, check=False)).returncode:
-        pytest.skip("this checkout lacks the released commit")
-    directory = tmp_path_factory.mktemp("released")
-    subprocess.run(["tar", "-x", "-C", directory], input=done.stdout, check=True)
-    return directory
+    return checkout(tmp_path_factory, "39edcf2")
 
 
 def replay(code: Path, directory: Path, log: list[Any]) -> list[str]:

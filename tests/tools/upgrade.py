@@ -17,7 +17,7 @@ from pathlib import Path
 
 import trio
 
-from tests.compat.releases import RELEASES, ROOT, NoHistoryError, unpack
+from tests.compat.releases import LEVELS, RELEASES, ROOT, NoHistoryError, unpack
 from tests.compat.rolling import upgrade_under_load
 
 
@@ -29,7 +29,7 @@ def main(arguments: Sequence[str]) -> int:
         except NoHistoryError as error:
             print(f"error: {error}", file=sys.stderr)
             return 2
-        orders = trio.run(upgrade_under_load, Path(directory), 500)
+        orders = trio.run(upgrade_under_load, Path(directory), LEVELS[RELEASES[-1]], 500)
         print(
             f"upgraded from {RELEASES[-1]}: {orders} orders, none lost, replicas equal", flush=True
         )

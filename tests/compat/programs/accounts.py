@@ -56,7 +56,7 @@ class Program:
 
     async def lock(self) -> None:
         """Lock the first account, by a transaction that the second holds up until `unlock`."""
-        await self._hold(60.0)
+        await self._hold(600.0)
         self.nursery.start_soon(self.both)
         calls = self.first._trioraft
         while calls.exchange is None or calls.exchange.transactions.lock is None:
@@ -72,9 +72,9 @@ class Program:
         await submit(calls.group, tr.replicated.Call("trioraft/hold", 1, arguments))
 
 
-async def serve(host: Any, accounts: list[Any], groups: list[Any]) -> None:
+async def serve(host: Any, accounts: list[Any], groups: list[Any], requests: Any = Program) -> None:
     async with trio.open_nursery() as nursery:
-        program = Program(host, accounts, nursery)
+        program = requests(host, accounts, nursery)
         while line := await trio.to_thread.run_sync(sys.stdin.readline, abandon_on_cancel=True):
             try:
                 result = await getattr(program, line.strip())() if line.strip() else None
@@ -91,10 +91,16 @@ async def serve(host: Any, accounts: list[Any], groups: list[Any]) -> None:
             print(json.dumps(report), flush=True)
 
 
-async def main(node_id: int, directory: str, addresses: dict[int, str]) -> None:
+async def main(
+    node_id: int,
+    directory: str,
+    addresses: dict[int, str],
+    kind: Any = Account,
+    requests: Any = Program,
+) -> None:
     if not node_id:
         async with tr.connect([*addresses.values()], cluster_id="upgrade") as cluster:
-            return await serve(cluster, [cluster.open(id, Account) for id in (1, 2)], [])
+            return await serve(cluster, [cluster.open(id, kind) for id in (1, 2)], [])
     async with tr.open_manager(
         node_id=node_id,
         cluster_id="upgrade",
@@ -103,8 +109,8 @@ async def main(node_id: int, directory: str, addresses: dict[int, str]) -> None:
         server=tr.RpcServerConfig(bind_addr=addresses[node_id]),
         addresses=addresses,
     ) as manager:
-        groups = [await manager.add_group(id, Account(), members=addresses) for id in (1, 2)]
-        return await serve(manager, [group.machine for group in groups], groups)
+        groups = [await manager.add_group(id, kind(), members=addresses) for id in (1, 2)]
+        return await serve(manager, [group.machine for group in groups], groups, requests)
 
 
 if __name__ == "__main__":

@@ -66,13 +66,12 @@ async def main(mode: str, directory: str) -> Any:
         addresses={1: "node:1"},
     ) as manager:
         group = await manager.add_group(1, shop := Shop(), members={1})
-        with trio.fail_after(60):
-            calls = {"plain": PLAIN, "typed": [(Order(Decimal("2.50")), {1})] * 2, "read": []}[mode]
-            for number, arguments in enumerate(calls):
-                await shop.place(*arguments)
-                if number == 0:
-                    await group.snapshot()
-            return await shop.show()
+        calls = {"plain": PLAIN, "typed": [(Order(Decimal("2.50")), {1})] * 2, "read": []}[mode]
+        for number, arguments in enumerate(calls):
+            await shop.place(*arguments)
+            if number == 0:
+                await group.snapshot()
+        return await shop.show()
 
 
 if __name__ == "__main__":

@@ -169,11 +169,10 @@ async def main(base: str, kind: str, action: str, sessions: str = "[]") -> None:
             if number != 3 or action == "write":
                 accounts[number] = Account()
                 await node.add_group(2, accounts[number], **begin)
-        with trio.fail_after(60):
-            if action == "write":
-                found = await write(nodes, accounts)
-            else:
-                found = await resume(nodes, accounts, json.loads(sessions))
+        if action == "write":
+            found = await write(nodes, accounts)
+        else:
+            found = await resume(nodes, accounts, json.loads(sessions))
         print(json.dumps(found), flush=True)
         os._exit(0)
 

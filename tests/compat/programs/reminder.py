@@ -36,14 +36,13 @@ async def main(base: str, action: str) -> None:
         config=tr.MultiRaftConfig(heartbeat_interval=0.02, election_timeout=0.2),
         machine_factory=lambda group_id: Reminder() if group_id == 1 else Counter(),
     ) as manager:
-        with trio.fail_after(60):
-            if action == "set":
-                await (await manager.add_group(1, members={1})).machine.set()
-            elif action == "count":
-                await (await manager.add_group(2, members={1})).machine.add(1)
-            else:
-                while 1 not in manager.groups or not manager.groups[1].machine.is_due:
-                    await trio.sleep(0.02)
+        if action == "set":
+            await (await manager.add_group(1, members={1})).machine.set()
+        elif action == "count":
+            await (await manager.add_group(2, members={1})).machine.add(1)
+        else:
+            while 1 not in manager.groups or not manager.groups[1].machine.is_due:
+                await trio.sleep(0.02)
         print(json.dumps([*manager.groups]))
 
 
