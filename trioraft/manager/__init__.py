@@ -37,7 +37,7 @@ leader's node. The router there submits it with a `RemoteToken`, which sends the
 
 - Public API: `_open` (startup and shutdown), `_manager`, `_config`. `_parts` holds `NodeParts`,
   through which the manager and the subpackages reach everything else.
-- Groups: `_admission` (adding and removing), `_hosting` (running), `_resumption` (opening after a
+- Groups: `_replicas` (adding and removing), `_hosting` (running), `_resumption` (opening after a
   restart), `_draining` (before a deletion), `_balance` (bulk leadership transfers),
   `_lease_promise`, `_versions` (application code versions).
 - Traffic: `_node` (the node as its groups see it), `_router` (incoming), `_dispatcher` (outgoing),

@@ -30,9 +30,9 @@ from .._types import NodeId
 from ..group import RaftGroup, driver_of
 from ..transport import Caller, check_distinct
 from ._address_book import AddressBook, checked_address, is_local
-from ._admission import Admission
 from ._config import NodeContext
 from ._peers import Peers
+from ._replicas import LocalReplicas
 from .placement._directory import DIRECTORY, ZONES_VERSION, Directory
 
 if TYPE_CHECKING:
@@ -69,12 +69,12 @@ class JoinRequests:
         *,
         book: AddressBook,
         peers: Peers,
-        admission: Admission,
+        replicas: LocalReplicas,
         joiner: Joiner,
         by_certificate: bool,
     ) -> None:
         self._given, self._me = given, given.node_id
-        self._book, self._peers, self._admission, self._joiner = book, peers, admission, joiner
+        self._book, self._peers, self._replicas, self._joiner = book, peers, replicas, joiner
         self._by_certificate = by_certificate
         self._waiting = dict[NodeId, _Waiting]()
 
@@ -255,7 +255,7 @@ class JoinRequests:
         if self._joiner.why_not_admitted() is not None:
             raise BusyError(f"node {self._me} is not admitted itself: use a member of the cluster")
         try:
-            group = self._admission.get(DIRECTORY)
+            group = self._replicas.get(DIRECTORY)
         except GroupNotFoundError:
             raise BusyError(f"node {self._me} is still starting") from None
         return cast(Directory, group.machine), group

@@ -1,7 +1,7 @@
 """`MultiRaftManager`, the public API of a node.
 
-The manager mostly delegates to the node's parts (`NodeParts`): `Admission` for adding and removing
-groups, `Placement` for named groups, and `AddressBook` for the addresses of peers.
+The manager mostly delegates to the node's parts (`NodeParts`): `LocalReplicas` for adding and
+removing groups, `Placement` for named groups, and `AddressBook` for the addresses of peers.
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ class MultiRaftManager(ManagerBase, Transactor):
             GroupStoppedError: an earlier attempt to open the group failed, or the node is stopping.
             RaftError: the group cannot be opened.
         """
-        return self._parts.admission.get(group_id)
+        return self._parts.replicas.get(group_id)
 
     def open(self, group_id: GroupId | str, kind: type[T]) -> T:
         """Return the replicated object of a group, wherever its replicas are.
@@ -258,9 +258,7 @@ class MultiRaftManager(ManagerBase, Transactor):
         *Cancellation:* the group may have been created on disk. Calling again opens it.
         """
         self._guard.check()
-        return await self._parts.admission.add(
-            group_id, machine, members, join, config, incarnation
-        )
+        return await self._parts.replicas.add(group_id, machine, members, join, config, incarnation)
 
     async def remove_group(
         self,
@@ -297,7 +295,7 @@ class MultiRaftManager(ManagerBase, Transactor):
         next start.
         """
         self._guard.check()
-        await self._parts.admission.remove(
+        await self._parts.replicas.remove(
             group_id, force=force, incarnation=incarnation, replica=replica
         )
 

@@ -40,7 +40,6 @@ from ..transport import (
 )
 from ..wire import check_cluster_id
 from ._address_book import AddressBook, KnownStores, PeerRecords, check_addresses
-from ._admission import Admission
 from ._balance import transfer_before_shutdown
 from ._certificates import Certificates, read_certificates
 from ._clock import NodeClock
@@ -61,6 +60,7 @@ from ._manager import MultiRaftManager
 from ._node import Node
 from ._parts import NodeParts
 from ._peers import Peers
+from ._replicas import LocalReplicas
 from ._router import Router
 from ._ticker import Alarm, DeadlineQueue, DiskWatch, Elections, LoopWatch, run_ticker
 from ._versions import CodeVersions
@@ -158,7 +158,7 @@ class NodeRuntime:
     def manager(self, groups: trio.Nursery) -> MultiRaftManager:
         self._hosting.begin(self._node, groups)
         given, record = self._given, self._given.record
-        admission = Admission(
+        replicas = LocalReplicas(
             given.node_id,
             storage=given.storage,
             hosting=self._hosting,
@@ -169,7 +169,7 @@ class NodeRuntime:
             given,
             book=self._book,
             peers=self._peers,
-            admission=admission,
+            replicas=replicas,
             joiner=self.joiner,
             by_certificate=self._admit_by_certificate,
         )
@@ -190,7 +190,7 @@ class NodeRuntime:
             peers=self._peers,
             book=self._book,
             hosting=self._hosting,
-            admission=admission,
+            replicas=replicas,
             directory=LocalDirectory(given, self._hosting, self._peers),
             joiner=self.joiner,
             join_requests=join_requests,

@@ -7,7 +7,7 @@ import trio
 
 from tests.client.kit import connect
 from trioraft import ConfigError, PlacementConfig, PlacementError, Replicated, query
-from trioraft.manager._admission import Admission
+from trioraft.manager._replicas import LocalReplicas
 from trioraft.objects import Map, ReplicatedDatabase
 
 from .test_placement import placing
@@ -71,7 +71,7 @@ async def test_a_client_of_a_node_without_the_class_gets_the_same_error(autojump
 
 
 async def test_the_time_limit_grows_with_the_number_of_new_groups(autojump_clock, monkeypatch):
-    open_placed = Admission.open_placed
+    open_placed = LocalReplicas.open_placed
 
     async def open_slowly(*arguments):
         await trio.sleep(70)  # too long for a single group
@@ -79,7 +79,7 @@ async def test_the_time_limit_grows_with_the_number_of_new_groups(autojump_clock
 
     config = PlacementConfig(objects=[Map], directory=[1])
     async with placing(1, seconds=200, placement=lambda _: config) as cluster:
-        monkeypatch.setattr(Admission, "open_placed", open_slowly)
+        monkeypatch.setattr(LocalReplicas, "open_placed", open_slowly)
         create, began = partial(cluster.nodes[1].up.create_group, replicas=1), trio.current_time()
         async with trio.open_nursery() as nursery:
             for number in range(200):

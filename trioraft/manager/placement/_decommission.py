@@ -119,7 +119,7 @@ class Decommissioner:
             raise PlacementError(f"the decommission of node {node_id} was cancelled")
         live = self._live()
         blocked = {move.group: move for move in moves if move.is_blocked}
-        status = self._parts.admission.get(DIRECTORY).status()
+        status = self._parts.replicas.get(DIRECTORY).status()
         obstacle = ""
         if pending := _describe_pending(moves):
             obstacle = why_nothing_moves(directory, live)
@@ -195,7 +195,7 @@ class Decommissioner:
                 moves.append(
                     PlannedMove(group=group_id, name=name, out=node_id, into=None, reason="")
                 )
-        voters = self._parts.admission.get(DIRECTORY).status().voters
+        voters = self._parts.replicas.get(DIRECTORY).status().voters
         wanted = len(self._config.directory or directory.initial_voters)
         if reason := why_voter_stays(directory, voters, wanted, self._live(), node_id):
             moves.append(blocked_move(DIRECTORY, "directory", node_id, reason))

@@ -11,7 +11,7 @@ import trio
 from ..._errors import RaftError
 from ..._types import GroupKey, NodeId
 from ...client import connect_peer
-from .._admission import check_incarnation
+from .._replicas import check_incarnation
 from ._directory import DIRECTORY
 
 if TYPE_CHECKING:

@@ -72,7 +72,7 @@ class Reconciler:
 
     def __init__(self, parts: NodeParts, config: PlacementConfig, labels: Labels) -> None:
         self._parts, self._config, self._labels = parts, config, labels
-        self._admission, self._local = parts.admission, parts.directory
+        self._replicas, self._local = parts.replicas, parts.directory
         self._node, self._storage = parts.node, parts.storage
         self._me: Final = parts.node_id
         self._hosting, self._peers = parts.hosting, parts.peers
@@ -93,7 +93,7 @@ class Reconciler:
         storage = self._storage
         if DIRECTORY in self._hosting.on_disk():
             try:
-                self._local.group = self._admission.get(DIRECTORY)
+                self._local.group = self._replicas.get(DIRECTORY)
             except RaftError as error:  # existing groups keep running without the directory
                 _log.error("placement has stopped on node %d: %s", self._me, explain(error))
             else:
@@ -104,14 +104,14 @@ class Reconciler:
         founders = self._config.directory if begins else None
         found = storage.recovered.get(DIRECTORY)
         key = (found and found.tombstone) or GroupKey(DIRECTORY)
-        self._local.group = await self._admission.open_placed(key, DIRECTORY_CLASS, founders)
+        self._local.group = await self._replicas.open_placed(key, DIRECTORY_CLASS, founders)
         nursery.start_soon(self._run, self._local.group)
 
     async def _run(self, group: RaftGroup) -> None:
         while (key := await self._serve(group)) is not None:
             try:
-                await self._admission.remove(DIRECTORY, force=True)  # it never received any data
-                group = self._local.group = await self._admission.open_placed(
+                await self._replicas.remove(DIRECTORY, force=True)  # it never received any data
+                group = self._local.group = await self._replicas.open_placed(
                     key, DIRECTORY_CLASS, None
                 )
             except RaftError as error:
@@ -300,31 +300,31 @@ class Reconciler:
         is_here = found is not None and found.tombstone is None
         if row is None:
             if is_here:
-                await self._admission.remove(group_id, force=True)
+                await self._replicas.remove(group_id, force=True)
             return True
         if self._me not in row["nodes"]:
             if is_here and not await self._is_removed(group_id):
                 return False
             if is_here:
-                await self._admission.remove(group_id, force=True)
+                await self._replicas.remove(group_id, force=True)
             return True
         if found is not None and found.record is not None:
             record = found.record
             if record.key.incarnation >= row["incarnation"] or not record.awaits_number:
                 return True
-            await self._admission.remove(group_id, force=True)  # it never received any data
+            await self._replicas.remove(group_id, force=True)  # it never received any data
         elif is_here:
             return True  # corrupt, which the node's status reports
         key = GroupKey(group_id, row["incarnation"])
         # A tombstone means that this node had a replica before, so it must join.
         begins = self._me in row["unbegun"] and found is None
         founders = row["founders"] if begins else None
-        await self._admission.open_placed(key, row["class_name"], founders)
+        await self._replicas.open_placed(key, row["class_name"], founders)
         return True
 
     async def _is_removed(self, group_id: GroupId) -> bool:
         """Return whether the local replica is certainly not a member of its group."""
-        group = self._admission.get(group_id)
+        group = self._replicas.get(group_id)
         status = group.status()
         if status.is_removed or not status.voters:
             return True
@@ -366,7 +366,7 @@ class Reconciler:
         group = self._hosting.handles.get(group_id)
         if group is None and self._hosting.key_of(group_id) is not None:
             try:
-                group = self._admission.get(group_id)
+                group = self._replicas.get(group_id)
             except Exception as error:  # noqa: BLE001  # user code: fail only this group
                 self._log_failure(f"group {group_id}", error)
         return group is not None and group.is_leader
@@ -395,7 +395,7 @@ class Reconciler:
             if change["is_silent"] and out is not None and self._peers.is_live(out):
                 await directory.take_back(group_id, mark)
                 return
-            group = self._admission.get(group_id)
+            group = self._replicas.get(group_id)
             await group.read_barrier()  # confirm that the group is available
             if not row["has_begun"]:
                 await self._choose_version(group, row["class_name"])

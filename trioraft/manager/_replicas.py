@@ -1,7 +1,7 @@
 """Creates, opens and removes local replicas at a caller's request.
 
-`Admission` validates each request against what is on disk, so that a removed group, incarnation or
-replica number cannot come back by mistake. `Hosting` then runs the group.
+`LocalReplicas` validates each request against what is on disk, so that a removed group, incarnation
+or replica number cannot come back by mistake. `Hosting` then runs the group.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from ._lease_promise import LeasePromise
 from ._peers import Peers
 
 
-class Admission:
+class LocalReplicas:
     """Creates, opens and removes the node's replicas on behalf of callers."""
 
     def __init__(
