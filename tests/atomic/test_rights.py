@@ -4,7 +4,7 @@ import pytest
 
 from trioraft import NotAllowedError, Rights, VersionError, step
 from trioraft.manager import DIRECTORY
-from trioraft.manager.admin._service import NodeService
+from trioraft.manager.service import NodeService
 from trioraft.replicated import QUERY_STEP, Call, CallCodec, open_answer
 from trioraft.sessions._session_table import encode_call, encode_open
 from trioraft.transport import Caller

@@ -20,7 +20,7 @@ from trioraft import Replicated, StorageConfig, WalStorage, command, query
 from trioraft._errors import TransportError
 from trioraft.cli._backup import back_up
 from trioraft.cli._connect import certificates_in
-from trioraft.manager.admin._backup import send_backup
+from trioraft.manager.service._backup import send_backup
 from trioraft.objects import ReplicatedDatabase
 from trioraft.transport import Credentials
 from trioraft.wire import BackupReader

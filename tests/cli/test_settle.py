@@ -16,8 +16,9 @@ from trioraft.cli._connect import Nodes
 from trioraft.cli._doubts import Member, Survey, Transaction
 from trioraft.cli._settle import _transaction_objection
 from trioraft.client import connect_node
-from trioraft.manager.admin._service import METHODS, NodeService
 from trioraft.manager.courier._sending import Sender
+from trioraft.manager.service import NodeService
+from trioraft.manager.service._methods import METHODS
 from trioraft.transport import Caller
 from trioraft.wire import decode_value
 

@@ -26,7 +26,7 @@ from trioraft import (
 )
 from trioraft.client import connect_node
 from trioraft.group import Waiter
-from trioraft.manager.admin._service import NodeService
+from trioraft.manager.service import NodeService
 from trioraft.objects import Call, CallCodec
 from trioraft.transport import Caller
 from trioraft.wire import Ask, RequestKind

@@ -15,7 +15,7 @@ from tests.manager.placement.test_placement import CALM, placing, settle
 from trioraft import GroupNotFoundError
 from trioraft.client import _proxies
 from trioraft.client._group import RemoteGroup
-from trioraft.manager.admin._service import METHODS, Method
+from trioraft.manager.service._methods import METHODS, Method
 from trioraft.objects import Map
 
 from .kit import Balancer, ClosedError, Till, connect, with_maps

@@ -20,7 +20,7 @@ from trioraft import (
     TransportError,
 )
 from trioraft.client import _cluster
-from trioraft.manager.admin._service import METHODS, Method
+from trioraft.manager.service._methods import METHODS, Method
 
 from .kit import connect
 

@@ -14,7 +14,7 @@ from trioraft.cli._node import group_lines, status_lines
 from trioraft.cli._pending import pending_lines
 from trioraft.group import driver_of
 from trioraft.manager import group_report, group_rows, node_report
-from trioraft.manager.admin import _doubts
+from trioraft.manager.service import _doubts
 from trioraft.replicated import Call, CallCodec
 from trioraft.replicated.exchange import _exchange, _summary
 from trioraft.web._site import Site

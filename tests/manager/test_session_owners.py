@@ -9,7 +9,7 @@ from trioraft import SessionExpiredError, VersionError, WireError
 from trioraft._features import FEATURE_LEVEL
 from trioraft.group import Waiter
 from trioraft.manager._config import Rights
-from trioraft.manager.admin._service import NodeService
+from trioraft.manager.service import NodeService
 from trioraft.objects import Call, CallCodec, calls_of
 from trioraft.sessions._session_table import (
     SessionTable,

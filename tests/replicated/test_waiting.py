@@ -26,7 +26,8 @@ from trioraft import (
     query,
 )
 from trioraft.client import connect_node
-from trioraft.manager.admin._service import METHODS, NodeService
+from trioraft.manager.service import NodeService
+from trioraft.manager.service._methods import METHODS
 from trioraft.objects import ReplicatedDatabase
 from trioraft.replicated._by_name import call_by_name
 from trioraft.testing import LocalObject, PropertyViolation, raft_cluster, simulate

@@ -2,7 +2,7 @@
 
 Clients connect to the same port as peers, but take no part in consensus. `connect` gives access to
 replicated objects. `connect_node` opens a connection to a single node, for the administrative
-methods that ``manager/admin/_service.py`` lists::
+methods that ``manager/service/_methods.py`` lists::
 
     async with connect_node("127.0.0.1:5001") as connection:
         print(await connection.call("status"))

@@ -44,7 +44,8 @@ leader's node. The router there submits it with a `RemoteToken`, which sends the
   `_forwards`, `_snapshot_traffic`, `_calling` (calls to groups on any node).
 - Peers and time: `_peers` (node heartbeats and liveness), `_address_book`, `_certificates`,
   `_clock`, `_ticker`. Adding nodes: `_joiner` (the new node), `_join_requests` (the members).
-- `admin/`: status, health checks, backups and the client service. `placement/`: named groups.
+- `service/`: the methods that clients call. `admin/`: status reports and health checks.
+  `placement/`: named groups. `courier/`: timers, messages and transactions across groups.
 """
 
 from ..client import PlacedGroup as PlacedGroup, PlannedMove as PlannedMove

@@ -36,9 +36,9 @@ from ._config import Rights
 from ._draining import drain_named
 from ._parts import ManagerBase, NodeParts
 from ._peers import PeerStatus
-from .admin._service import NodeService
 from .placement._decommission import groups_with, survey_groups
 from .placement._placement import Placement
+from .service import NodeService
 
 V = TypeVar("V")
 T = TypeVar("T", bound=StateMachine)

@@ -9,8 +9,8 @@ import trio
 from tests.client.kit import connect
 from tests.manager.cluster import Cluster, eventually
 from trioraft import BusyError, ConfigError, NotLeaderError, PlacementConfig, PlacementError
-from trioraft.manager.admin._service import NodeService
 from trioraft.manager.placement._directory import DIRECTORY
+from trioraft.manager.service import NodeService
 from trioraft.transport import Caller
 
 from .test_placement import Jobs, check, directory_of, finish, placing, settings, settle, up

@@ -14,8 +14,8 @@ import trioraft
 from tests.client.kit import connect
 from tests.manager.cluster import Cluster, SimNode, eventually, slow
 from trioraft import MultiRaftConfig, PlacedGroup, PlacementConfig, Replicated, Rights, command
-from trioraft.manager.admin._service import NodeService
 from trioraft.manager.placement._directory import DIRECTORY, Directory
+from trioraft.manager.service import NodeService
 from trioraft.objects import Call
 from trioraft.storage import SimulatedDisk
 from trioraft.transport import Caller

@@ -34,8 +34,8 @@ from trioraft import (
     command,
     query,
 )
-from trioraft.manager.admin import _plans
 from trioraft.manager.courier import _receiving
+from trioraft.manager.service import _plans
 from trioraft.objects import Counter, Lock, Map, Queue, Set
 from trioraft.replicated import UPGRADE, Call, CallCodec, check_call, check_step, open_answer
 from trioraft.replicated._by_name import PREPARE

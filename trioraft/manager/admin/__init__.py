@@ -1,7 +1,5 @@
-"""Operating a node: health checks, status reports, backups and the client service.
+"""Operating a node: health checks and status reports.
 
-- `_service`: the methods that clients can call, and their access control.
-- `_backup`: streams a group's snapshot to a client.
 - `_report`: the JSON status reports and the health checks.
 - `_monitor`: the health monitor, which tracks problems and recent events for those reports.
 - `_census`: finds the named groups that have no majority, on any node.

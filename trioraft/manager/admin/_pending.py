@@ -10,8 +10,10 @@ from typing import Any, Final
 import trio
 
 from ... import _errors
+from ..._machine import StateMachine
 from ..._types import GroupId
 from ...group import Driver, Host, PendingWatch, find_warnings, pending_of
+from ...replicated import Replicated, calls_of
 
 _SHOWN: Final = 10
 """The number of groups that a node's report lists."""
@@ -19,6 +21,11 @@ _CHANNELS_SHOWN: Final = 3
 
 _GROUPS_PER_SECOND: Final = 1000
 """With more groups than this, a report reuses the totals for a proportional time."""
+
+
+def has_exchange(machine: StateMachine) -> bool:
+    """Whether a state machine has ever taken part in a timer, a message or a transaction."""
+    return isinstance(machine, Replicated) and calls_of(machine).exchange is not None
 
 
 def report_pending(watch: PendingWatch) -> dict[str, Any]:

@@ -31,7 +31,6 @@ from ...replicated import Replicated
 from .._certificates import warning_period
 from .._parts import NodeParts, parts_of
 from .._peers import PeerStatus
-from ._backup import has_exchange
 from ._cluster_problems import (
     Problem,
     describe_loss,
@@ -42,7 +41,7 @@ from ._cluster_problems import (
 )
 from ._memory import find_shortage
 from ._monitor import EventHistory
-from ._pending import report_pending
+from ._pending import has_exchange, report_pending
 
 if TYPE_CHECKING:
     from .._manager import MultiRaftManager

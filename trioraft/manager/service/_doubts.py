@@ -25,8 +25,8 @@ from ...replicated.exchange import (
     undelivered_decision,
 )
 from .._parts import parts_of
+from ..admin._pending import report_pending
 from ..courier import Replica
-from ._pending import report_pending
 
 if TYPE_CHECKING:
     from .._manager import MultiRaftManager

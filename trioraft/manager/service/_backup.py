@@ -18,15 +18,15 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
 from ..._errors import ConfigError, StorageError, check_flag, repr_of
-from ..._machine import StateMachine
 from ..._types import NOTHING, EntryId, GroupId, GroupKey
 from ...group import RaftGroup, driver_of
-from ...replicated import Replicated, calls_of
+from ...replicated import Replicated
 from ...replicated.exchange import Channel, Exchange
 from ...storage import SnapshotReader
 from ...transport import SendPiece
 from ...wire import encode_value
 from .._parts import parts_of
+from ..admin._pending import has_exchange
 from ..courier import Replica
 
 if TYPE_CHECKING:
@@ -97,11 +97,6 @@ async def send_backup(
             await send(await reader.read(start, min(PIECE_BYTES, reader.size - start)))
     finally:
         reader.close()
-
-
-def has_exchange(machine: StateMachine) -> bool:
-    """Whether a state machine has ever taken part in a timer, a message or a transaction."""
-    return isinstance(machine, Replicated) and calls_of(machine).exchange is not None
 
 
 async def read_exchange(manager: MultiRaftManager, group_id: GroupId) -> dict[str, Any]:

@@ -22,7 +22,8 @@ from trioraft import (
     TransferRefusedError,
 )
 from trioraft.client import Connection, connect_node
-from trioraft.manager.admin._service import METHODS, NodeService
+from trioraft.manager.service import NodeService
+from trioraft.manager.service._methods import METHODS
 from trioraft.transport import Caller
 
 Connect = Callable[[Cluster, int], AbstractAsyncContextManager[Connection]]

@@ -20,7 +20,7 @@ from trioraft import GroupExistsError, GroupNotFoundError, NotAllowedError, Righ
 from trioraft._discovery import FILES
 from trioraft.client import connect_node
 from trioraft.manager import DIRECTORY
-from trioraft.manager.admin._service import NodeService
+from trioraft.manager.service import NodeService
 from trioraft.objects import Counter, Map
 from trioraft.transport import Caller
 

@@ -1,0 +1,47 @@
+"""Checks of the arguments that several families of methods take."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from ..._errors import ConfigError, GroupNotFoundError, NotReplicatedError, RaftError, repr_of
+from ..._types import GroupId, GroupKey
+from ...group import RaftGroup
+from ...replicated import Replicated
+
+if TYPE_CHECKING:
+    from .._manager import MultiRaftManager
+
+
+def check_node_id(node_id: Any) -> None:
+    if type(node_id) is not int:
+        raise ConfigError(f"a node id must be an integer, not {repr_of(node_id)}")
+
+
+def check_index(index: Any) -> None:
+    if type(index) is not int or index < 0:
+        raise ConfigError(f"a log index must be a non-negative integer, not {repr_of(index)}")
+
+
+def object_of(group: RaftGroup) -> Replicated:
+    if not isinstance(group.machine, Replicated):
+        raise NotReplicatedError(
+            f"clients cannot call group {group.id}: its state machine,"
+            f" {type(group.machine).__name__}, is not a Replicated subclass"
+        )
+    return group.machine
+
+
+def group_of(manager: MultiRaftManager, group_id: GroupId, incarnation: int | None) -> RaftGroup:
+    group = manager.get_group(group_id)
+    if not isinstance(incarnation, int | None):
+        raise ConfigError(f"an incarnation must be an integer, not {repr_of(incarnation)}")
+    if incarnation not in {None, group.key.incarnation}:
+        raise recreated_error(manager, group, GroupKey(group_id, incarnation or 0))
+    return group
+
+
+def recreated_error(manager: MultiRaftManager, group: RaftGroup, wanted: GroupKey) -> RaftError:
+    return GroupNotFoundError(
+        f"group {group.id} was re-created: node {manager.node_id} has {group.key}, not {wanted}"
+    )

@@ -1,0 +1,105 @@
+"""The table of the methods that clients can call, with the right that each requires.
+
+To add a method, write a function in the module of its family, and add a row. The function receives
+the manager and the client's arguments, which are decoded but not validated. It must return a
+serializable value, and its errors are sent to the client.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import cached_property
+from typing import Any, Final
+
+import attrs
+
+from .._config import Right
+from .._draining import drain
+from ..admin._report import group_rankings, group_report, node_report
+from ..courier import deliver
+from . import _backup, _doubts, _groups, _named, _nodes, _objects, _reads
+
+
+@attrs.frozen
+class Method:
+    """A row of `METHODS`."""
+
+    run: Callable[..., Any]
+    """A sync or async function. It receives the manager, a chunk sender if this is a stream, and
+    the client's arguments.
+    """
+    right: Right | None
+    """The required right. None accepts any right."""
+    of_group: bool = False
+    """Whether the first argument is a group id. Other methods are denied to clients that are
+    restricted to groups, unless `right` is None.
+    """
+    is_stream: bool = False
+    is_lookup: bool = False
+    """Whether it looks up the named group in its first argument, which the client must have access
+    to.
+    """
+    is_for_nodes: bool = False
+    """Whether only nodes may call it, and only directly."""
+
+    @cached_property
+    def signature(self) -> inspect.Signature:
+        return inspect.signature(self.run)
+
+
+METHODS: Final[dict[str, Method]] = {
+    "status": Method(node_report, "read"),
+    "groups": Method(_groups.list_rows, "read"),
+    "group-rankings": Method(group_rankings, "read"),
+    "group": Method(group_report, "read", of_group=True),
+    "transfer": Method(_groups.transfer, "operate", of_group=True),
+    "change-members": Method(_groups.change_members, "operate", of_group=True),
+    "snapshot": Method(_groups.snapshot, "operate", of_group=True),
+    "mark-ready": Method(lambda manager: manager.mark_ready(), "operate"),
+    "admit": Method(lambda manager, node: manager.admit(node), "operate"),
+    "cancel-admission": Method(lambda manager, node: manager.cancel_admission(node), "operate"),
+    "waiting-nodes": Method(lambda manager: dict(manager.waiting_nodes), "read"),
+    "forget-node": Method(_nodes.forget_node, "operate"),
+    "forget-store": Method(_nodes.forget_store, "operate"),
+    "create-group": Method(_named.create_group, "operate"),
+    "find-group": Method(_named.find_group, None, is_lookup=True),
+    "locate-group": Method(_named.locate_group, None, is_lookup=True),
+    "list-groups": Method(_named.list_groups, "read"),
+    "resize-group": Method(_named.resize_group, "operate"),
+    "delete-group": Method(_named.delete_group, "operate"),
+    "plan": Method(_named.plan, "read"),
+    "rebalance": Method(_named.rebalance, "operate"),
+    "rebalance-progress": Method(_named.rebalance_progress, "read"),
+    "decommission": Method(_nodes.decommission, "operate"),
+    "decommission-progress": Method(_nodes.decommission_progress, "read"),
+    "cancel-decommission": Method(_nodes.cancel_decommission, "operate"),
+    "groups-with": Method(_nodes.list_groups_with, "read"),
+    "backup": Method(_backup.send_backup, "operate", of_group=True, is_stream=True),
+    "backup-read": Method(_backup.read_exchange, "operate", of_group=True),
+    "backup-hold": Method(_backup.hold_deliveries, "operate", of_group=True),
+    "backup-pin": Method(_backup.pin_snapshot, "operate", of_group=True),
+    "backup-keep": Method(_backup.keep_pins, "operate"),
+    "nodes": Method(lambda manager: dict(manager.addresses), None),
+    "topology": Method(_nodes.topology, None),
+    "object": Method(_objects.describe_object, None, of_group=True),
+    "current-object": Method(_objects.current_object, None, of_group=True),
+    "code-versions": Method(_objects.code_versions, None, of_group=True),
+    "upgrade": Method(_objects.upgrade, "operate", of_group=True),
+    "quota": Method(_objects.quota, "read", of_group=True),
+    "set-quota": Method(_objects.set_quota, "operate", of_group=True),
+    "pending-groups": Method(_doubts.pending_groups, "read"),
+    "channel-ends": Method(_doubts.list_channel_ends, "read"),
+    "find-transaction": Method(_doubts.find_transaction, "read"),
+    "transaction-state": Method(_doubts.transaction_state, "read", of_group=True),
+    "accepted-position": Method(_doubts.accepted_position, "read", of_group=True),
+    "channel-state": Method(_doubts.channel_state, "read", of_group=True),
+    "settle": Method(_doubts.settle, "operate", of_group=True),
+    "close-channel": Method(_doubts.close_channel, "operate", of_group=True),
+    "read": Method(_reads.read, "query", of_group=True),
+    "wait": Method(_reads.wait, "query", of_group=True),
+    "wait-applied": Method(_reads.wait_applied, "query", of_group=True),
+    "tail": Method(_reads.tail, "query", of_group=True),
+    "deliver": Method(deliver, "operate", of_group=True, is_for_nodes=True),
+    "drain": Method(drain, "operate", of_group=True, is_for_nodes=True),
+}

@@ -1,0 +1,96 @@
+"""The service methods that create, find and move named groups."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, cast
+
+import attrs
+import trio
+
+from ..._errors import ConfigError, RaftError, repr_of
+from ..._types import GroupId, NodeId
+from ...client import CONFIRM_TIMEOUT, PlacedGroup, Progress, check_target
+from ...group import driver_of
+from ..placement._directory import DIRECTORY, Directory
+from ._arguments import check_node_id
+
+if TYPE_CHECKING:
+    from .._manager import MultiRaftManager
+
+
+NAMES_MAX: Final = 1000
+"""The maximum page size of a list of named groups."""
+
+
+async def create_group(
+    manager: MultiRaftManager, name: str, class_name: str, replicas: int = 3
+) -> dict[str, Any]:
+    return _describe(await manager.create_group(name, class_name, replicas=replicas))
+
+
+async def find_group(manager: MultiRaftManager, name: str) -> dict[str, Any]:
+    return _describe(await manager.find_group(name))
+
+
+async def locate_group(manager: MultiRaftManager, target: GroupId | str) -> dict[str, Any]:
+    """Look up a named group by name or id, even if the directory has no quorum.
+
+    Returns the ``group`` or None, whether the directory's leader confirmed that this
+    ``is_current``, and the ``index`` that it reflects.
+    """
+    check_target(target)
+    _ = manager.placement  # raises if this node has none
+    replica, is_current = manager.get_group(DIRECTORY), False
+    driver = driver_of(replica)
+    with trio.move_on_after(CONFIRM_TIMEOUT), suppress(RaftError):
+        await driver.retries.read(replica.read_barrier)
+        is_current = True
+    directory = cast(Directory, replica.machine)
+    group_id = directory.names.get(target) if isinstance(target, str) else target
+    group = _describe(directory.describe(group_id)) if group_id in directory.groups else None
+    return {"group": group, "is_current": is_current, "index": driver.applier.applied_index}
+
+
+async def list_groups(
+    manager: MultiRaftManager, after: str = "", count: int = NAMES_MAX
+) -> list[dict[str, Any]]:
+    """Return a page of named groups, sorted by name and starting after `after`."""
+    if type(after) is not str or type(count) is not int or not 1 <= count <= NAMES_MAX:
+        raise ConfigError(f"a page of names has 1 to {NAMES_MAX} rows, and `after` must be a name")
+    groups = (group for group in await manager.list_groups() if group.name > after)
+    return [_describe(group) for group in islice(groups, count)]
+
+
+def _describe(group: PlacedGroup) -> dict[str, Any]:
+    """Encode a named group as ``id``, ``name``, ``class_name``, ``replicas`` and ``nodes``."""
+    return attrs.asdict(group) | {"nodes": list(group.nodes)}
+
+
+async def resize_group(manager: MultiRaftManager, name: str, replicas: int) -> None:
+    await manager.resize_group(name, replicas=replicas)
+
+
+async def delete_group(manager: MultiRaftManager, name: str) -> None:
+    await manager.delete_group(name)
+
+
+async def plan(manager: MultiRaftManager, without: list[NodeId]) -> list[dict[str, Any]]:
+    return [attrs.asdict(move) for move in await manager.plan(without=_nodes(without))]
+
+
+async def rebalance(manager: MultiRaftManager, without: list[NodeId]) -> list[dict[str, Any]]:
+    return [attrs.asdict(move) for move in await manager.rebalance(without=_nodes(without))]
+
+
+async def rebalance_progress(manager: MultiRaftManager) -> Progress:
+    return await manager.placement.decommissioner.rebalance_progress()
+
+
+def _nodes(nodes: Any) -> list[NodeId]:
+    if not isinstance(nodes, list):
+        raise ConfigError(f"nodes must be a list of node ids, not {repr_of(nodes)}")
+    for node_id in nodes:
+        check_node_id(node_id)
+    return nodes

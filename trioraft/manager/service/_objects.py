@@ -1,0 +1,87 @@
+"""The service methods that describe a replicated object, upgrade it and set its quota."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from ..._errors import ConfigError, OutcomeUnknownError
+from ..._types import GroupId
+from ...group import driver_of
+from ...replicated import Replicated, calls_of, library_method
+from ._arguments import object_of
+
+if TYPE_CHECKING:
+    from .._manager import MultiRaftManager
+
+
+_QUOTA_SECONDS: Final = 600.0
+"""The timeout of a quota call. The first one measures the whole state."""
+
+
+def describe_object(manager: MultiRaftManager, group_id: GroupId) -> dict[str, Any]:
+    """Return what a client needs to know before it can call the object of a group."""
+    group = manager.get_group(group_id)
+    machine = object_of(group)
+    addresses = manager.addresses
+    return {
+        "incarnation": group.key.incarnation,
+        "class": type(machine).__name__,
+        "version": machine.version_in_use,
+        "feature_level": calls_of(machine).level,
+        "leader": group.leader,
+        "trouble": None if group.leader is not None else group.explain(),
+        "members": {node_id: addresses.get(node_id, "") for node_id in driver_of(group).members()},
+        "entry_bytes_max": group.config.entry_bytes_max,
+        "has_barrier": True,
+    }
+
+
+async def current_object(manager: MultiRaftManager, group_id: GroupId) -> dict[str, Any]:
+    """Like `describe_object`, after a read barrier."""
+    await manager.get_group(group_id).read_barrier()
+    return describe_object(manager, group_id)
+
+
+async def code_versions(manager: MultiRaftManager, group_id: GroupId) -> dict[str, Any] | None:
+    """Return the version in use, and the newest one in the code of each member. None: the group is
+    not a replicated object.
+    """
+    group = manager.get_group(group_id)
+    if not isinstance(group.machine, Replicated):
+        return None
+    members = await driver_of(group).code_versions()
+    return {"in_use": group.machine.version_in_use, "members": members}
+
+
+async def upgrade(manager: MultiRaftManager, group_id: GroupId, force: bool = False) -> int:
+    """Upgrade a group to the newest version in this node's code, and return the version in use."""
+    group = manager.get_group(group_id)
+    await group.read_barrier()  # times out without a leader; the upgrade would keep waiting
+    return await object_of(group).upgrade(force=force)
+
+
+async def _call_quota(name: str, manager: MultiRaftManager, group_id: GroupId, *limit: Any) -> Any:
+    """Call ``quota`` or ``set_quota`` of a group's object."""
+    group = manager.get_group(group_id)
+    method = library_method(object_of(group), name)
+    if method is None:
+        raise ConfigError(
+            f"group {group_id} is a {type(group.machine).__name__}: only Map, Set, Queue and"
+            " databases have quotas"
+        )
+    await group.read_barrier()  # as in `upgrade`
+    with trio.move_on_after(_QUOTA_SECONDS):
+        return await method(*limit)
+    raise OutcomeUnknownError(
+        f"group {group_id} did not respond within {_QUOTA_SECONDS:g} s", advice="run this again"
+    )
+
+
+async def quota(manager: MultiRaftManager, group_id: GroupId) -> Any:
+    return await _call_quota("quota", manager, group_id)
+
+
+async def set_quota(manager: MultiRaftManager, group_id: GroupId, limit: int | None) -> None:
+    await _call_quota("set_quota", manager, group_id, limit)

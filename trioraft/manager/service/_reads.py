@@ -1,0 +1,117 @@
+"""The service methods that query a replicated object, wait for it and follow its log."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, cast, get_args
+
+import trio
+
+from ..._errors import BusyError, ConfigError, NotLeaderError, repr_of
+from ..._types import GroupId, Index
+from ...group import AppliedEntry, LocalGroup, ReadLevel
+from ...replicated import calls_of
+from ._arguments import check_index, group_of, object_of
+
+if TYPE_CHECKING:
+    from .._manager import MultiRaftManager
+
+
+_BEHIND_MAX: Final = 0.25
+"""Seconds that a read waits for a lagging replica. The wait is short, because the replica may be
+partitioned and another one may be further ahead.
+"""
+
+
+async def read(
+    manager: MultiRaftManager, group_id: GroupId, question: Any, level: ReadLevel, after: Index = 0
+) -> list[Any]:
+    """Run a query through the local replica, which forwards it if necessary.
+
+    Returns the result and, for a ``stale`` read, the applied index that it reflects.
+
+    Args:
+        after: an index that the client has already seen. The result never reflects an older state.
+    """
+    group = manager.get_group(group_id)
+    object_of(group)
+    if level != "stale":
+        return [await group.read(question, level=level), 0]
+    await _catch_up(manager, group_id, after)
+    found = await group.read(question, level="stale")
+    return [found.value, found.applied_index]
+
+
+async def _catch_up(manager: MultiRaftManager, group_id: GroupId, after: Index) -> None:
+    if after:
+        with trio.move_on_after(_BEHIND_MAX) as waiting:
+            await wait_applied(manager, group_id, after)
+        if waiting.cancelled_caught:
+            text = f"node {manager.node_id} has not applied entry {after} of group {group_id} yet"
+            raise BusyError(f"{text}: try another member")
+
+
+async def wait(
+    manager: MultiRaftManager,
+    group_id: GroupId,
+    question: Any,
+    level: ReadLevel,
+    after: Index,
+    incarnation: int,
+) -> list[Any]:
+    """Run one round of a query that raises `NotYet`. Return its last outcome, and the applied index
+    that it reflects. The arguments are those of `read` and `wait_applied`.
+    """
+    if type(question) is not list or [*map(type, question)] != [str, dict]:
+        raise ConfigError(f"a query must be [name, arguments], not {repr_of(question)}")
+    if level not in get_args(ReadLevel):
+        raise ConfigError(f"{repr_of(level)} is not a read level")
+    check_index(after)
+    group = group_of(manager, group_id, incarnation)
+    local = cast(LocalGroup, calls_of(object_of(group)).group)
+    try:
+        await (_catch_up(manager, group_id, after) if level == "stale" else group.read_barrier())
+        attempt = await local.wait_here(question)
+    except BusyError as error:  # to the client, that would mean too many waiters, and is final
+        raise NotLeaderError(None, str(error)) from error
+    if attempt is None:
+        text = f"node {manager.node_id} is not following a leader of group {group_id}"
+        raise NotLeaderError(None, text)
+    return [attempt.answer, attempt.applied_index]
+
+
+async def wait_applied(
+    manager: MultiRaftManager, group_id: GroupId, index: Index, incarnation: int | None = None
+) -> Index:
+    """Wait until `index` is applied here, and return the applied index.
+
+    Args:
+        incarnation: the group incarnation that the index refers to; by default, the local one.
+    """
+    check_index(index)
+    return await group_of(manager, group_id, incarnation).wait_applied(index)
+
+
+async def tail(
+    manager: MultiRaftManager, group_id: GroupId, after: Index, incarnation: int | None = None
+) -> list[list[Any]]:
+    """Wait for entries after `after`, and return a batch.
+
+    Each row is ``[index, term, command]``, with None for an entry without a command, or ``[index,
+    term]`` for a `Reset`.
+
+    Args:
+        incarnation: as for `wait_applied`.
+    """
+    check_index(after)
+    group = group_of(manager, group_id, incarnation)
+    codec = object_of(group).codec
+    tail = group.tail(after + 1)
+    rows: list[list[Any]] = []
+    for entry in [await anext(tail), *tail.take_ready()]:
+        if not isinstance(entry, AppliedEntry):
+            rows.append([entry.snapshot.index, entry.snapshot.term])
+        elif entry.has_command and codec is not None:
+            rows.append([entry.index, entry.term, codec.encode(entry.command)])
+        else:
+            rows.append([entry.index, entry.term, None])
+    return rows
