@@ -28,7 +28,7 @@ class Client:
     def __init__(self, world, name, route="direct"):
         self.world, self.name = world, name
         self.caller, self.key = Caller("test", name), world.replica(1).key
-        self.service = NodeService(world.node_of(2 if route == "relay" else 1), CLIENTS)
+        self.service = NodeService(world.node_of(2 if route == "relay" else 1)._operations, CLIENTS)
         self.prefix = {"direct": (), "relay": ("relay", 1), "relayed": ("relayed", name)}[route]
         if route == "relayed":
             self.caller = Caller("test", None)

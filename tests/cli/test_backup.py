@@ -20,6 +20,7 @@ from trioraft import Replicated, StorageConfig, WalStorage, command, query
 from trioraft._errors import TransportError
 from trioraft.cli._backup import back_up
 from trioraft.cli._connect import certificates_in
+from trioraft.manager._manager_base import parts_of
 from trioraft.manager.service._backup import send_backup
 from trioraft.objects import ReplicatedDatabase
 from trioraft.transport import Credentials
@@ -132,7 +133,7 @@ class Direct:
         async def send(data: bytes) -> None:
             pieces.append(data)
 
-        await send_backup(self._manager, send, *arguments)
+        await send_backup(parts_of(self._manager), send, *arguments)
 
         async def receive() -> AsyncIterator[bytes]:
             for data in pieces:

@@ -23,7 +23,7 @@ from trioraft.cli._backup._part_file import PartFile
 from trioraft.cli._output import RefusedError
 from trioraft.client import connect_node
 from trioraft.manager import _pins
-from trioraft.manager._parts import parts_of
+from trioraft.manager._manager_base import parts_of
 from trioraft.replicated import calls_of
 from trioraft.testing.cluster._world import virtual_world
 

@@ -16,6 +16,7 @@ from trioraft.cli._connect import Nodes
 from trioraft.cli._doubts import Member, Survey, Transaction
 from trioraft.cli._settle import _transaction_objection
 from trioraft.client import connect_node
+from trioraft.manager._operations import Operations
 from trioraft.manager.courier._sending import Sender
 from trioraft.manager.service import NodeService
 from trioraft.manager.service._methods import METHODS
@@ -279,7 +280,7 @@ async def test_ordinary_traffic_is_not_in_doubt(autojump_clock):
 
 @pytest.mark.parametrize("call", [("settle", 3, 1, True), ("close-channel", 3, "u#1", "", True)])
 async def test_a_change_needs_the_right_to_operate(call):
-    service = NodeService(SimpleNamespace(node_id=1), {})
+    service = NodeService(Operations(SimpleNamespace(node_id=1), None), {})
     with pytest.raises(trioraft.NotAllowedError, match="no right to operate"):
         await service.call(Caller("here", "reader"), call[0], call[1:], None)
 

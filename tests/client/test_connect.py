@@ -319,7 +319,7 @@ async def test_rights_restrict_commands_queries_and_groups(autojump_clock: objec
                 "reader": Rights({"query"}),
                 "elsewhere": Rights({"query", "command"}, groups={2}),
             }
-            service = NodeService(cluster.nodes[1].up, rights)
+            service = NodeService(cluster.nodes[1].up._operations, rights)
             for name, may_command, may_query in (
                 ("writer", True, False),
                 ("reader", False, True),

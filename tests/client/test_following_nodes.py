@@ -141,9 +141,9 @@ async def test_an_idle_client_polls_rarely_until_its_next_call(
 ):
     polls, topology = [], METHODS["topology"].run
 
-    def counted(manager):
-        polls.append(manager.node_id)
-        return topology(manager)
+    def counted(parts):
+        polls.append(parts.node_id)
+        return topology(parts)
 
     async def polls_in(seconds):
         polls.clear()

@@ -20,6 +20,7 @@ from trioraft import (
     TransportError,
 )
 from trioraft.client import _cluster
+from trioraft.manager._parts import NodeParts
 from trioraft.manager.service._methods import METHODS, Method
 
 from .kit import connect
@@ -71,7 +72,8 @@ async def test_a_delete_whose_response_is_lost_is_not_repeated(
 ) -> None:
     async with placing(3) as cluster, connect(cluster, 2) as client:
 
-        async def delete_and_replace(manager: trioraft.MultiRaftManager, name: str) -> None:
+        async def delete_and_replace(parts: NodeParts, name: str) -> None:
+            manager = cluster.nodes[parts.node_id].up
             await manager.delete_group(name)
             await manager.create_group(name, Jobs)
             cluster.network.isolate(manager.node_id)
@@ -98,7 +100,9 @@ async def test_a_group_is_found_on_nodes_that_joined_after_the_client_connected(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with placing(3) as cluster:
-        monkeypatch.setitem(METHODS, "nodes", Method(lambda node: {2: node.addresses[2]}, None))
+        monkeypatch.setitem(
+            METHODS, "nodes", Method(lambda parts: {2: parts.book.addresses()[2]}, None)
+        )
         async with connect(cluster, 2, patience=5) as named, connect(cluster, 2) as creator:
             monkeypatch.undo()
             for name in "abc":

@@ -30,7 +30,7 @@ from trioraft import (
     step,
 )
 from trioraft.group import driver_of
-from trioraft.manager._parts import parts_of
+from trioraft.manager._manager_base import parts_of
 from trioraft.manager.courier import Replica, _courier, _receiving, _routes, _sending
 from trioraft.manager.placement._directory import DIRECTORY
 from trioraft.objects import ReplicatedDatabase
@@ -160,7 +160,7 @@ def replica_of(node, group_id):
 
 
 def stuck(node, group_id=1):
-    return parts_of(node.up).couriers.channels(group_id)
+    return parts_of(node.up).node.delivery_errors(group_id)
 
 
 def courier_tasks(nursery):
@@ -513,6 +513,6 @@ async def test_a_locked_participant_reports_a_deleted_coordinator(autojump_clock
             await node.up.atomically(step(a.put, 0), step(b.put, 0))
         await node.up.remove_group(1, force=True)
         await trio.sleep(3 * _courier.INQUIRY_INTERVAL)
-        assert "group 1, no longer exists" in parts_of(node.up).couriers.lock_problem(2)
+        assert "group 1, no longer exists" in parts_of(node.up).node.lock_error(2)
         assert caplog.text.count("has locked the object") == 1
         assert calls_of(b).exchange.transactions.locked() is not None

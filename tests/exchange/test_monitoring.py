@@ -14,6 +14,7 @@ from trioraft.cli._node import group_lines, status_lines
 from trioraft.cli._pending import pending_lines
 from trioraft.group import driver_of
 from trioraft.manager import group_report, group_rows, node_report
+from trioraft.manager._manager_base import parts_of
 from trioraft.manager.service import _doubts
 from trioraft.replicated import Call, CallCodec
 from trioraft.replicated.exchange import _exchange, _summary
@@ -100,9 +101,9 @@ async def test_a_group_without_an_exchange_has_nothing_pending(autojump_clock):
         assert "timers" not in group_rows(manager)[0]
         assert driver_of(manager.get_group(SHOP)).pending is None
         with pytest.raises(trioraft.ConfigError, match="no messages or transactions"):
-            await _doubts.settle(manager, SHOP, 1, True)
+            await _doubts.settle(parts_of(manager), SHOP, 1, True)
         with pytest.raises(trioraft.ConfigError, match="of type int, not '1'"):
-            await _doubts.settle(manager, SHOP, "1", True)
+            await _doubts.settle(parts_of(manager), SHOP, "1", True)
 
 
 async def test_timers_and_failures_are_shown_and_are_no_problem(autojump_clock):
@@ -154,7 +155,7 @@ async def test_one_long_lock_is_a_problem_and_many_brief_ones_are_not(autojump_c
             await prepare(manager, key, key)
             await trio.sleep(15)
             assert group.explain() is None
-            assert await _doubts.settle(manager, SHOP, key, False)
+            assert await _doubts.settle(parts_of(manager), SHOP, key, False)
         await prepare(manager, 255, 4)
         await trio.sleep(26)
         assert group_rows(manager, troubled=True)[0]["trouble"]["kind"] == "locked"
@@ -164,7 +165,7 @@ async def test_one_long_lock_is_a_problem_and_many_brief_ones_are_not(autojump_c
         )
         labels = 'awaited="3",group="1",name="",waits_for="decision"'
         assert round(metrics_of(manager)[f"group_lock_age_seconds{{{labels}}}"]) == 26
-        assert await _doubts.settle(manager, SHOP, 255, True)
+        assert await _doubts.settle(parts_of(manager), SHOP, 255, True)
         assert (group.explain(), shop.count) == (None, 2)
 
 
@@ -198,7 +199,7 @@ async def test_lists_of_channels_are_bounded(autojump_clock, monkeypatch):
         assert (len(channels), rest) == (2, "3 undelivered messages in other channels")
         await prepare(manager, 1)
         ends, after = [], []
-        while page := await _doubts.list_channel_ends(manager, *after):
+        while page := await _doubts.list_channel_ends(parts_of(manager), *after):
             assert len(page) <= 2
             ends += [(group_id, end.split()[-1]) for group_id, _, end, _ in page]
             after = page[-1][0], page[-1][2]
@@ -217,7 +218,7 @@ async def test_a_blocking_object_is_read_only_between_commands():
             assert [group.status().pending["messages"] for _ in range(3)] == [0, 0, 0]
         finally:
             RELEASE.set()
-        row, lost = await _doubts.pending_groups(manager)
+        row, lost = await _doubts.pending_groups(parts_of(manager))
         assert (lost["group"], lost["leader"]) == (LOST, None)
         assert row["channels"][0]["messages"] == 1
 

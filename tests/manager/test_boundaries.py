@@ -12,7 +12,7 @@ import trioraft
 from tests.manager.cluster import running_cluster
 
 PACKAGE = Path(trioraft.__file__).parent
-OWNERS = {"manager/_manager.py", "manager/_parts.py"}
+OWNERS = {"manager/_manager.py", "manager/_manager_base.py"}
 INTERNAL = {"identity", "receiver", "service", "placement", "name_of", "open_placed"}
 
 

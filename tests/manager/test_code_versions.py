@@ -16,8 +16,7 @@ from trioraft import (
     command,
     query,
 )
-from trioraft.manager import DIRECTORY
-from trioraft.manager.admin._report import group_report
+from trioraft.manager import DIRECTORY, group_report
 from trioraft.objects import Call, calls_of
 from trioraft.replicated._methods import UPGRADE
 

@@ -10,7 +10,7 @@ import trio
 
 from trioraft import ChangeRefusedError, GroupConfig, Replicated, VersionError, command, migration
 from trioraft._features import FEATURE_LEVEL
-from trioraft.manager.admin._report import node_report
+from trioraft.manager import node_report
 from trioraft.objects import Map, calls_of, library_method
 from trioraft.replicated._methods import of_library
 

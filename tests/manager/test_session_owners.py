@@ -33,7 +33,7 @@ RIGHTS = dict.fromkeys(("shop", "sensor"), Rights({"command"}))
 async def ask(node, name, payload):
     """Send an entry to a node, as a client with that name in its certificate."""
     waiter, request = Waiter(), Ask(1, node.group().key, RequestKind.SESSION, payload)
-    NodeService(node.up, RIGHTS).ask(Caller("somewhere", name), request, waiter)
+    NodeService(node.up._operations, RIGHTS).ask(Caller("somewhere", name), request, waiter)
     return await waiter.wait()
 
 

@@ -289,7 +289,7 @@ async def test_cancelling_or_disconnecting_unparks_a_call(autojump_clock):
 async def test_waiting_takes_the_right_to_query_and_is_reported(autojump_clock):
     async with boards(nodes=1) as (cluster, start):
         node, request = cluster.nodes[1], [1, ["find", {"name": "a"}], "linearizable", 0, 1]
-        service = NodeService(node.up, {"reader": trioraft.Rights({"query"})})
+        service = NodeService(node.up._operations, {"reader": trioraft.Rights({"query"})})
         reader, other = Caller("there", "reader"), Caller("there", "other")
         with pytest.raises(NotAllowedError):
             await service.call(other, "wait", request, None)

@@ -58,6 +58,7 @@ from ._leadership import LeaderChange as LeaderChange
 from ._local_group import QUIET as QUIET, LocalGroup as LocalGroup
 from ._parking import ROUND_SECONDS as ROUND_SECONDS, Condition as Condition, Parking as Parking
 from ._pending import (
+    DeliveryError as DeliveryError,
     Pending as Pending,
     PendingChannel as PendingChannel,
     PendingLock as PendingLock,

@@ -35,8 +35,9 @@ leader's node. The router there submits it with a `RemoteToken`, which sends the
 
 **Files:**
 
-- Public API: `_open` (startup and shutdown), `_manager`, `_config`. `_parts` holds `NodeParts`,
-  through which the manager and the subpackages reach everything else.
+- Public API: `_open` (startup and shutdown), `_manager`, `_manager_base`, `_config`, `_reporting`.
+- Below it: `_parts` holds `NodeParts`, through which the subpackages reach the node; none of them
+  imports the manager. `_operations` has what spans several parts, for the manager and the service.
 - Groups: `_replicas` (adding and removing), `_hosting` (running), `_resumption` (opening after a
   restart), `_draining` (before a deletion), `_balance` (bulk leadership transfers),
   `_lease_promise`, `_versions` (application code versions).
@@ -61,9 +62,7 @@ from ._joiner import check_joinable as check_joinable
 from ._manager import MultiRaftManager as MultiRaftManager, NodeStatus as NodeStatus
 from ._open import open_manager as open_manager, serve_manager as serve_manager
 from ._peers import PeerStatus as PeerStatus
-from .admin._monitor import RecordedEvent as RecordedEvent
-from .admin._report import (
-    ROWS_MAX as ROWS_MAX,
+from ._reporting import (
     event_history_of as event_history_of,
     group_report as group_report,
     group_rows as group_rows,
@@ -71,6 +70,8 @@ from .admin._report import (
     why_not_live as why_not_live,
     why_not_ready as why_not_ready,
 )
+from .admin._monitor import RecordedEvent as RecordedEvent
+from .admin._report import ROWS_MAX as ROWS_MAX
 from .placement._directory import DIRECTORY as DIRECTORY
 from .placement._replay import replay_names as replay_names
 from .placement._restore import DirectoryCopy as DirectoryCopy

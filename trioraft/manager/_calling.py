@@ -18,7 +18,7 @@ import math
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import trio
 
@@ -37,7 +37,6 @@ from ..client import (
     Link,
     PlacedGroup,
     Proxies,
-    ShardedMaps,
     connect_peer,
     in_batches,
 )
@@ -46,9 +45,6 @@ from ..sessions import Waiter
 from ..transport import Caller, Reply, SendPiece, Service
 from ..wire import Ask, RequestKind
 from ._parts import NodeParts
-
-if TYPE_CHECKING:
-    from ._manager import MultiRaftManager
 
 T = TypeVar("T", bound=Replicated)
 
@@ -87,19 +83,6 @@ class GroupCaller:
     def has_opened(self, calls: Calls) -> bool:
         """See `Proxies.has_opened`."""
         return self._proxies is not None and self._proxies.has_opened(calls)
-
-    def sharded_maps(self, manager: MultiRaftManager) -> ShardedMaps:
-        """Return the operations on sharded maps, in terms of the manager's named groups."""
-
-        async def create(name: str, kind: type[T], *, replicas: int) -> T:
-            await manager.create_group(name, kind.__name__, replicas=replicas)
-            return self.open(name, kind)
-
-        async def find(name: str, kind: type[T]) -> T:
-            await manager.find_group(name)
-            return self.open(name, kind)
-
-        return ShardedMaps(create, find, manager.delete_group)
 
     def renew(self, name: str, current: PlacedGroup | None) -> None:
         """See `Proxies.renew`."""

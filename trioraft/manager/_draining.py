@@ -7,21 +7,20 @@ new transactions for a while. A group without an exchange is neither opened nor 
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from .._errors import GroupStoppedError, RaftError
 from .._types import GroupId
+from ..client import PlacedGroup
 from ..group import driver_of
 from ..replicated import Replicated, calls_of
 from ._calling import Relay
-from ._parts import parts_of
+from ._parts import NodeParts
 from .courier import Replica
-
-if TYPE_CHECKING:
-    from ._manager import MultiRaftManager
 
 DRAIN_TIMEOUT: Final = 15.0
 """Seconds. This outlasts the timeout of a transaction whose participant is unavailable."""
@@ -30,18 +29,20 @@ _PAUSE_MIN: Final = 0.01
 _PAUSE_MAX: Final = 0.5
 
 
-async def drain_named(manager: MultiRaftManager, relay: Relay, name: str) -> None:
+async def drain_named(
+    parts: NodeParts, relay: Relay, find: Callable[[str], Awaitable[PlacedGroup]], name: str
+) -> None:
     """Drain a group through one of its nodes. Errors are ignored, so that a broken group can still
     be deleted.
     """
     if type(name) is not str:
         return  # the deletion reports it
     with trio.move_on_after(DRAIN_TIMEOUT), suppress(RaftError):
-        group = await manager.find_group(name)
-        hosting, me = parts_of(manager).hosting, manager.node_id
+        group = await find(name)
+        hosting, me = parts.hosting, parts.node_id
         is_usable = hosting.key_of(group.id) and hosting.failure_of(group.id) is None
         if is_usable and me in hosting.members_of(group.id):
-            await drain(manager, group.id)
+            await drain(parts, group.id)
             return
         for node_id in sorted({*group.nodes} - {me}):
             with suppress(RaftError):
@@ -49,17 +50,17 @@ async def drain_named(manager: MultiRaftManager, relay: Relay, name: str) -> Non
                     return
 
 
-async def drain(manager: MultiRaftManager, group_id: GroupId) -> bool:
+async def drain(parts: NodeParts, group_id: GroupId) -> bool:
     """Wait up to `DRAIN_TIMEOUT` until a group has no lock and no undelivered message.
 
     Returns:
         False at once if the local replica shows no sign of an exchange, or has stopped.
     """
-    hosting = parts_of(manager).hosting
+    hosting = parts.hosting
     may_have_work = hosting.resumption.may_have_work(group_id)
     if not may_have_work and group_id not in hosting.running:
         return False
-    group = manager.get_group(group_id)
+    group = parts.replicas.get(group_id)
     if not isinstance(group.machine, Replicated):
         return False
     calls, replica, pause = calls_of(group.machine), Replica(driver_of(group)), _PAUSE_MIN

@@ -1,7 +1,7 @@
 """`MultiRaftManager`, the public API of a node.
 
-The manager mostly delegates to the node's parts (`NodeParts`): `LocalReplicas` for adding and
-removing groups, `Placement` for named groups, and `AddressBook` for the addresses of peers.
+The manager mostly delegates: to `LocalReplicas` for adding and removing groups, to `Placement` for
+named groups, and to `Operations` for what spans several parts of the node.
 """
 
 from __future__ import annotations
@@ -17,31 +17,27 @@ import trio
 
 from .._errors import (
     ConfigError,
-    RaftError,
     check_flag,
     class_of,
     repr_of,
 )
 from .._machine import StateMachine
 from .._types import EntryId, GroupId, NodeId
-from ..client import PlacedGroup, PlannedMove, check_target, follow_moves, is_named
+from ..client import PlacedGroup, PlannedMove, ShardedMaps, check_target, follow_moves
 from ..core import GroupConfig
 from ..group import RaftGroup
 from ..objects import Map, ShardedMap, view_as
 from ..observe import Counters, SettingDiffers
 from ..replicated import Calls, Replicated, Transactor, calls_of
+from ..transport import Service
 from ._balance import hand_over, plan_balance
-from ._calling import GroupCaller, Relay
-from ._config import Rights
-from ._draining import drain_named
-from ._parts import ManagerBase, NodeParts
+from ._manager_base import ManagerBase
+from ._operations import Operations
 from ._peers import PeerStatus
-from .placement._decommission import groups_with, survey_groups
-from .placement._placement import Placement
-from .service import NodeService
 
 V = TypeVar("V")
 T = TypeVar("T", bound=StateMachine)
+R = TypeVar("R", bound=Replicated)
 
 
 @attrs.frozen(kw_only=True)
@@ -81,14 +77,14 @@ class NodeStatus:
 class MultiRaftManager(ManagerBase, Transactor):
     """Runs any number of Raft groups in this process. Created by `open_manager`."""
 
-    def __init__(
-        self, parts: NodeParts, clients: Mapping[str, Rights], placement: Placement | None
-    ) -> None:
-        super().__init__(parts, NodeService(self, clients), placement)
-        self._caller = GroupCaller(parts, self.service)
-        self._trioraft_relay = Relay(parts, self.service)
-        self.bound_addresses: tuple[str, ...] = ()
+    def __init__(self, operations: Operations, service: Service) -> None:
+        super().__init__(operations, service)
+        self._caller = operations.caller
+
+    @property
+    def bound_addresses(self) -> tuple[str, ...]:
         """The addresses that the node listens on, with the ports actually bound."""
+        return tuple(self._parts.bound_addresses)
 
     @property
     def node_id(self) -> NodeId:
@@ -205,9 +201,7 @@ class MultiRaftManager(ManagerBase, Transactor):
         *Cancellation:* has no effect.
         """
         self._guard.check()
-        await trio.lowlevel.checkpoint()
-        self._parts.hosting.startup.override()
-        self._parts.monitor.event_history.changed()
+        await self._operations.mark_ready()
 
     async def add_group(
         self,
@@ -369,9 +363,7 @@ class MultiRaftManager(ManagerBase, Transactor):
         *Cancellation:* the group may still be created. Calling again returns it.
         """
         self._guard.check()
-        group = await self.placement.create(name, kind, replicas)
-        self._caller.renew(name, group)
-        return group
+        return await self._operations.create_group(name, kind, replicas)
 
     async def resize_group(self, name: str, *, replicas: int) -> None:
         """Raise a named group's target number of replicas.
@@ -400,9 +392,7 @@ class MultiRaftManager(ManagerBase, Transactor):
         *Cancellation:* has no effect.
         """
         self._guard.check()
-        group = await self.placement.find(name)
-        self._caller.renew(name, group)
-        return group
+        return await self._operations.find_group(name)
 
     async def list_groups(self) -> list[PlacedGroup]:
         """Return all named groups, sorted by name.
@@ -429,26 +419,37 @@ class MultiRaftManager(ManagerBase, Transactor):
         *Cancellation:* the group may still be deleted.
         """
         self._guard.check()
-        await drain_named(self, self._trioraft_relay, name)
-        await self.placement.delete(name)
-        self._caller.renew(name, None)
+        await self._operations.delete_group(name)
 
     async def create_sharded_map(
         self, name: str, kind: type[Map[V]] = Map, *, shards: int, replicas: int = 3
     ) -> ShardedMap[V]:
         """See `Cluster.create_sharded_map`. *Cancellation:* calling again creates the rest."""
         self._guard.check()
-        return await self._caller.sharded_maps(self).create(name, kind, shards, replicas)
+        return await self._sharded_maps().create(name, kind, shards, replicas)
 
     async def open_sharded_map(self, name: str, kind: type[Map[V]] = Map) -> ShardedMap[V]:
         """See `Cluster.open_sharded_map`. *Cancellation:* has no effect."""
         self._guard.check()
-        return await self._caller.sharded_maps(self).open(name, kind)
+        return await self._sharded_maps().open(name, kind)
 
     async def delete_sharded_map(self, name: str) -> None:
         """See `Cluster.delete_sharded_map`. *Cancellation:* calling again deletes the rest."""
         self._guard.check()
-        await self._caller.sharded_maps(self).delete(name)
+        await self._sharded_maps().delete(name)
+
+    def _sharded_maps(self) -> ShardedMaps:
+        """Return the operations on sharded maps, in terms of named groups."""
+
+        async def create(name: str, kind: type[R], *, replicas: int) -> R:
+            await self.create_group(name, kind.__name__, replicas=replicas)
+            return self._caller.open(name, kind)
+
+        async def find(name: str, kind: type[R]) -> R:
+            await self.find_group(name)
+            return self._caller.open(name, kind)
+
+        return ShardedMaps(create, find, self.delete_group)
 
     async def plan(self, *, without: Iterable[NodeId] = ()) -> list[PlannedMove]:
         """Return the moves that `rebalance` would make, with their reasons, without making them.
@@ -597,18 +598,7 @@ class MultiRaftManager(ManagerBase, Transactor):
         *Cancellation:* the address may have taken effect, here and on other nodes.
         """
         self._guard.check()
-        self._check_runs()
-        await self._parts.book.set(node_id, address)
-        addresses = self._parts.book.addresses()
-        for other in addresses.keys() & self._parts.peers:
-            if (
-                other != node_id
-                and addresses[other] == addresses.get(node_id)
-                and not self._parts.peers.is_live(other)
-                and not self._parts.hosting.has_group_with(other)
-                and not groups_with(self._parts, other)
-            ):
-                await self._parts.book.forget(other)
+        await self._operations.set_address(node_id, address)
 
     async def forget_node(self, node_id: NodeId, *, force: bool = False) -> None:
         """Forget a permanently removed node, so that peers stop connecting to it.
@@ -630,10 +620,7 @@ class MultiRaftManager(ManagerBase, Transactor):
         *Cancellation:* the node may have been forgotten. Call again.
         """
         self._guard.check()
-        await self._check_released(node_id, force)
-        if not force or self._parts.peers.is_live(node_id):
-            self._check_no_groups(node_id, "they still need to reach it", named=True)
-        await self._parts.book.forget(node_id)
+        await self._operations.forget_node(node_id, force)
 
     async def forget_store(self, node_id: NodeId, *, force: bool = False) -> None:
         """Forget a peer's store id after its disk was replaced, and accept the next one it
@@ -659,11 +646,7 @@ class MultiRaftManager(ManagerBase, Transactor):
         *Cancellation:* the store id may have been forgotten. Call again.
         """
         self._guard.check()
-        await self._check_released(node_id, force)
-        reason = "with an empty disk it would have forgotten its votes and acknowledgements"
-        # A named group's replica joins under a new number, so it cannot repeat a vote.
-        self._check_no_groups(node_id, reason, named=not force)
-        await self._parts.router.forget_store(node_id)
+        await self._operations.forget_store(node_id, force)
 
     async def reload_certificates(self) -> None:
         """Reload the certificate files of `tls` now.
@@ -683,36 +666,6 @@ class MultiRaftManager(ManagerBase, Transactor):
                 f"node {self.node_id} has no certificates: pass `tls` to open_manager"
             )
         await self._parts.certificates.reload()
-
-    async def _check_released(self, node_id: NodeId, force: bool) -> None:
-        """Raise unless `node_id` is a known peer that placement does not need."""
-        self._check_runs()
-        check_flag("force", force)
-        if node_id not in self._parts.peers and not self._parts.book.has_forgotten(node_id):
-            raise ConfigError(f"node {repr_of(node_id)} is not a peer of node {self.node_id}")
-        if self._placement is not None:
-            await self._placement.decommissioner.check_released(node_id, force=force)
-        elif not force and any(map(is_named, await survey_groups(self._parts, node_id))):
-            raise ConfigError(
-                f"node {node_id} has replicas of named groups: run `trioraft decommission"
-                f" {node_id}` on a node with placement first"
-            )
-
-    def _check_no_groups(self, node_id: NodeId, reason: str, *, named: bool) -> None:
-        """Raise if `node_id` is a member of a local numbered group, or with `named`, of any."""
-        groups = self._parts.hosting.groups_with(node_id)
-        having = [each for each in groups if named or not is_named(each)]
-        if having:
-            shown = ", ".join(map(str, having[:10])) + (", ..." if having[10:] else "")
-            step = "Let them move away" if all(map(is_named, having)) else "Change their members"
-            raise ConfigError(
-                f"node {node_id} is a member of {len(having)} groups on node {self.node_id}:"
-                f" {shown}. {step} first: {reason}"
-            )
-
-    def _check_runs(self) -> None:
-        if self._parts.hosting.is_stopping:
-            raise RaftError(f"node {self.node_id} is stopping")
 
 
 def _are_node_ids(nodes: object) -> bool:

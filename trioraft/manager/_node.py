@@ -26,7 +26,7 @@ from .._types import GroupId, GroupKey, Millis, NodeId
 from ..core import (
     TrimMemory,
 )
-from ..group import ApplyThreads, ComparisonPace, Driver, GroupScheduler
+from ..group import ApplyThreads, ComparisonPace, DeliveryError, Driver, GroupScheduler
 from ..sessions import Token
 from ..wire import (
     Comparison,
@@ -48,7 +48,6 @@ from ._snapshot_traffic import NodeSnapshotTraffic
 from ._ticker import DeadlineQueue, LoopWatch
 from ._versions import CodeVersions
 from .admin._monitor import HealthMonitor
-from .courier import Couriers
 from .placement._directory import DIRECTORY, Directory
 
 
@@ -70,7 +69,9 @@ class Node:
         monitor: HealthMonitor,
         due_at_heartbeat: set[GroupId],
         versions: CodeVersions,
-        couriers: Couriers,
+        exchange_changed: Callable[[GroupId], None],
+        delivery_errors: Callable[[GroupId], Mapping[str, DeliveryError]],
+        lock_error: Callable[[GroupId], str | None],
     ) -> None:
         config, storage, transport = given.config, given.storage, given.transport
         announcer = given.announcer
@@ -108,8 +109,8 @@ class Node:
         self.set_address = book.set
         self.loop_blocked = watch.blocked_by
         self.doubt = monitor.doubt
-        self.exchange_changed = couriers.notice
-        self.delivery_errors, self.lock_error = couriers.channels, couriers.lock_problem
+        self.exchange_changed = exchange_changed
+        self.delivery_errors, self.lock_error = delivery_errors, lock_error
         self._monitor = monitor
         self.versions: Final = versions
         self.level_of = peers.level_of

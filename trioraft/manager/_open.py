@@ -57,7 +57,9 @@ from ._join_requests import JoinRequests
 from ._joiner import Joiner, check_join
 from ._lease_promise import LeasePromise
 from ._manager import MultiRaftManager
+from ._manager_base import parts_of
 from ._node import Node
+from ._operations import Operations
 from ._parts import NodeParts
 from ._peers import Peers
 from ._replicas import LocalReplicas
@@ -71,6 +73,7 @@ from .courier import Couriers
 from .placement._directory import DIRECTORY
 from .placement._local import LocalDirectory
 from .placement._placement import Placement
+from .service import NodeService
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Tracer
@@ -136,7 +139,9 @@ class NodeRuntime:
             monitor=self._monitor,
             due_at_heartbeat=due_at_heartbeat,
             versions=versions,
-            couriers=self._couriers,
+            exchange_changed=self._couriers.notice,
+            delivery_errors=self._couriers.channels,
+            lock_error=self._couriers.lock_problem,
         )
         self._router = Router(
             given,
@@ -197,13 +202,14 @@ class NodeRuntime:
             monitor=self._monitor,
             census=self._census,
             usage=self._usage,
-            couriers=self._couriers,
             certificates=self._certificates,
         )
         placement = None if given.placement is None else Placement(parts, given.placement)
-        manager = MultiRaftManager(parts, given.clients, placement)
-        self._couriers.begin(parts, manager.service)
-        return manager
+        operations = Operations(parts, placement)
+        service = NodeService(operations, given.clients)
+        operations.begin(service)
+        self._couriers.begin(parts, service)
+        return MultiRaftManager(operations, service)
 
     async def start_providers(
         self, manager: MultiRaftManager, server: RpcServerConfig | None
@@ -234,7 +240,7 @@ class NodeRuntime:
         self._monitor.check_storage(self._given.storage)
         if server is not None:
             listener = RpcServer(server, manager, self._given.credentials)
-            manager.bound_addresses = tuple(await start(listener.serve))
+            parts_of(manager).bound_addresses.extend(await start(listener.serve))
         if self._certificates is not None:
             self._providers.start_soon(self._certificates.watch)
         self._providers.start_soon(self._tick)

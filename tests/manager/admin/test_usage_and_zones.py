@@ -46,7 +46,7 @@ async def test_the_largest_and_the_busiest_groups(autojump_clock: MockClock) -> 
         await cluster.stop(1)
         await cluster.start(1)
         await settle(cluster)
-        largest = (await group_rankings(node.up))["largest"][0]
+        largest = (await group_rankings(node.up._parts))["largest"][0]
         assert largest["size"] == report["largest"][0]["size"] > 100_000
         assert largest["group"] not in node.up.groups
 

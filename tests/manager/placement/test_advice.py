@@ -26,7 +26,7 @@ AUDITED = {
     "core/_election.py": 1,  # tested below
     "core/_membership.py": 2,  # tested below
     "manager/_replicas.py": 2,  # one is tested below; `add_group` rejects the ids of placed groups
-    "manager/_manager.py": 1,  # only if a numbered group is listed
+    "manager/_operations.py": 1,  # only if a numbered group is listed
     "manager/placement/_decommission.py": 1,  # only for numbered groups
 }
 """How many messages with such advice each module has. Check a new one before you list it."""

@@ -303,7 +303,7 @@ async def test_only_operators_change_the_directory(autojump_clock: MockClock) ->
     async with placing(3) as cluster:
         await cluster.nodes[1].up.create_group("jobs", Jobs)
         rights = {"shop": Rights({"query", "command"}), "ops": Rights({"operate"})}
-        service = NodeService(cluster.nodes[1].up, rights)
+        service = NodeService(cluster.nodes[1].up._operations, rights)
         command = Directory.codec.encode(Call("delete", 1, {"name": "jobs"}))
         request = Ask(1, cluster.nodes[1].group(DIRECTORY).key, RequestKind.SESSION, command)
         with pytest.raises(trioraft.NotAllowedError, match="no right to operate"):

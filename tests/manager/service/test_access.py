@@ -117,7 +117,7 @@ async def test_a_forbidden_group_looks_like_one_that_does_not_exist(
         await settle(cluster)
         if not has_quorum:
             await cluster.crash(2, 3)
-        service = NodeService(manager, CLIENTS)
+        service = NodeService(manager._operations, CLIENTS)
 
         async def response(client: str, method: str, target: Any) -> str:
             result: object = "no response"

@@ -22,6 +22,7 @@ from trioraft import (
     TransferRefusedError,
 )
 from trioraft.client import Connection, connect_node
+from trioraft.manager._operations import Operations
 from trioraft.manager.service import NodeService
 from trioraft.manager.service._methods import METHODS
 from trioraft.transport import Caller
@@ -137,13 +138,13 @@ async def test_bad_requests_raise_descriptive_errors(
 
 
 class Nothing:
-    """A stub manager for tests that end before any of its methods runs."""
+    """Stub `NodeParts` for tests that end before any method runs."""
 
     node_id = 1
 
 
 async def ask(clients: dict[str, Rights], name: str | None, method: str, *arguments: Any) -> Any:
-    service = NodeService(Nothing(), clients)  # type: ignore[arg-type]  # only its id is read
+    service = NodeService(Operations(Nothing(), None), clients)  # type: ignore[arg-type]  # only its id is read
     return await service.call(Caller("127.0.0.1:1", name), method, arguments, None)
 
 
@@ -175,7 +176,7 @@ async def test_a_client_without_the_right_is_rejected(
     "name, method", [(None, "transfer"), ("ops", "transfer"), ("shop", "group"), ("new", "group")]
 )
 async def test_a_client_with_the_right_is_accepted(name: str | None, method: str) -> None:
-    with pytest.raises(AttributeError):  # the call reached the stub manager
+    with pytest.raises(AttributeError):  # the call reached the stub
         await ask(OPERATOR, name, method, 7)
 
 

@@ -18,7 +18,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import attrs
 import trio
@@ -29,7 +29,7 @@ from ...client import PLACED_IDS
 from ...group import Driver, Trouble, pending_of
 from ...replicated import Replicated
 from .._certificates import warning_period
-from .._parts import NodeParts, parts_of
+from .._parts import NodeParts
 from .._peers import PeerStatus
 from ._cluster_problems import (
     Problem,
@@ -40,11 +40,7 @@ from ._cluster_problems import (
     find_notes,
 )
 from ._memory import find_shortage
-from ._monitor import EventHistory
 from ._pending import has_exchange, report_pending
-
-if TYPE_CHECKING:
-    from .._manager import MultiRaftManager
 
 REPORT_VERSION: Final = 1
 
@@ -60,9 +56,8 @@ _FAILURE_AFTER: Final = 3.0
 """Seconds for which an unavailable group counts as a warning before it becomes a failure."""
 
 
-def node_report(manager: MultiRaftManager) -> Report:
+def node_report(parts: NodeParts) -> Report:
     """Return a node's health, problems and statistics."""
-    parts = parts_of(manager)
     monitor, hosting, storage = parts.monitor, parts.hosting, parts.storage
     hosting.checker.poll()
     pending = hosting.checker.pending.report()
@@ -74,7 +69,7 @@ def node_report(manager: MultiRaftManager) -> Report:
     kinds = Counter(found.trouble.value for found in monitor.troubled.values())
     lost = {each: group for each, group in parts.census.lost.items() if group.is_certain}
     exposed = parts.census.exposures.find()
-    identity, age = manager.identity, storage.sync_age()
+    identity, age = parts.identity, storage.sync_age()
     return {
         "version": REPORT_VERSION,
         "time": time.time(),
@@ -83,7 +78,7 @@ def node_report(manager: MultiRaftManager) -> Report:
             "cluster": identity.cluster_id,
             "store": identity.store_id,
             "incarnation": identity.incarnation,
-            "listens_at": list(manager.bound_addresses),
+            "listens_at": list(parts.bound_addresses),
         },
         "is_well": not problems,
         "headline": problems[0] if problems else _healthy_headline(parts, peers),
@@ -110,14 +105,14 @@ def node_report(manager: MultiRaftManager) -> Report:
             for group_id in heapq.nsmallest(_SHOWN, lost)
         ],
         "exposed": [each._asdict() | {"name": each.name or None} for each in exposed[:_SHOWN]],
-        **_rankings(manager),
+        **_rankings(parts),
         "pending": pending,
         "certificates": [
             {"subject": each.subject, "path": str(each.path), "expires_at": each.expires_at}
             | {"warns_at": each.expires_at - warning_period(each)}
             for each in (() if parts.certificates is None else parts.certificates.chain)
         ],
-        "troubled": group_rows(manager, troubled=True, count=_SHOWN),
+        "troubled": group_rows(parts, troubled=True, count=_SHOWN),
         "disk": {
             "state": _disk_state(parts),
             "write_waits": _finite(age),
@@ -139,33 +134,33 @@ def node_report(manager: MultiRaftManager) -> Report:
             }
             for move in parts.node.snapshot_traffic.moves()
         ],
-        "counters": attrs.asdict(manager.counters),
+        "counters": attrs.asdict(parts.node.counters),
         "last_event": monitor.event_history.last,
     }
 
 
-async def group_rankings(manager: MultiRaftManager) -> Report:
+async def group_rankings(parts: NodeParts) -> Report:
     """Return the node's largest and busiest groups, after measuring all that have changed."""
-    await parts_of(manager).usage.complete()
-    return _rankings(manager)
+    await parts.usage.complete()
+    return _rankings(parts)
 
 
-def _rankings(manager: MultiRaftManager) -> Report:
-    usage = parts_of(manager).usage
+def _rankings(parts: NodeParts) -> Report:
+    usage = parts.usage
     return {
         "largest": [
-            {"group": group_id, "name": manager.name_of(group_id), "size": size}
+            {"group": group_id, "name": parts.directory.name_of(group_id), "size": size}
             for group_id, size in usage.largest
         ],
         "busiest": [
-            {"group": group_id, "name": manager.name_of(group_id), "rate": round(rate, 2)}
+            {"group": group_id, "name": parts.directory.name_of(group_id), "rate": round(rate, 2)}
             for group_id, rate in usage.busiest
         ],
     }
 
 
 def group_rows(
-    manager: MultiRaftManager, *, troubled: bool = False, after: GroupId = -1, count: int = ROWS_MAX
+    parts: NodeParts, *, troubled: bool = False, after: GroupId = -1, count: int = ROWS_MAX
 ) -> list[Report]:
     """List this node's groups in order of id.
 
@@ -173,30 +168,25 @@ def group_rows(
         troubled: list only groups with a problem, as of up to three seconds ago.
         after: list only higher ids. Pass the last id of the previous page.
     """
-    parts = parts_of(manager)
     known, recovered = parts.monitor.troubled, parts.storage.recovered
     following = sorted(
         group_id for group_id in (known if troubled else recovered) if group_id > after
     )
     # NB: looking up a recovered group is relatively costly, so do it lazily, for this page only.
     found = (each for each in following if troubled or recovered[each].tombstone is None)
-    return [_row(parts, group_id, manager.name_of(group_id)) for group_id in islice(found, count)]
+    return [_row(parts, group_id) for group_id in islice(found, count)]
 
 
-def group_report(manager: MultiRaftManager, group_id: GroupId) -> Report:
+def group_report(parts: NodeParts, group_id: GroupId) -> Report:
     """Describe this node's replica of a group.
 
     Raises:
         GroupNotFoundError: the group is not on this node.
     """
-    parts = parts_of(manager)
     found = parts.storage.recovered.get(group_id)
     if found is None or found.tombstone is not None:
         raise GroupNotFoundError(f"group {group_id} is not on node {parts.node_id}")
-    row, group = (
-        _row(parts, group_id, manager.name_of(group_id)),
-        parts.hosting.opened.get(group_id),
-    )
+    row, group = _row(parts, group_id), parts.hosting.opened.get(group_id)
     if group is None:
         return row
     status, peers = group.status(), parts.peer_status()
@@ -238,10 +228,10 @@ def group_report(manager: MultiRaftManager, group_id: GroupId) -> Report:
     }
 
 
-def _row(parts: NodeParts, group_id: GroupId, name: str | None) -> Report:
+def _row(parts: NodeParts, group_id: GroupId) -> Report:
     group = parts.hosting.opened.get(group_id)
     row: Report = {"group": group_id, "role": None, "term": None, "leader": None}
-    if name is not None:
+    if (name := parts.directory.name_of(group_id)) is not None:
         row["name"] = name
     if group is not None:
         status = group.status()
@@ -282,19 +272,13 @@ def _trouble(parts: NodeParts, group_id: GroupId, group: Driver | None) -> Repor
     }
 
 
-def event_history_of(manager: MultiRaftManager) -> EventHistory:
-    """Return a node's recent events."""
-    return parts_of(manager).monitor.event_history
-
-
-def why_not_live(manager: MultiRaftManager) -> str | None:
+def why_not_live(parts: NodeParts) -> str | None:
     """Return why the process must be restarted, or None if it need not be."""
-    return "the log has failed" if _disk_state(parts_of(manager)) == "failed" else None
+    return "the log has failed" if _disk_state(parts) == "failed" else None
 
 
-def why_not_ready(manager: MultiRaftManager) -> str | None:
+def why_not_ready(parts: NodeParts) -> str | None:
     """Return why requests should go to other nodes for now, or None if this node is ready."""
-    parts = parts_of(manager)
     if parts.hosting.is_stopping:
         return "the node is stopping"
     if (disk := _disk_state(parts)) != "works":

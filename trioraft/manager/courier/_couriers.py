@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import trio
 
 from ..._types import GroupId
@@ -11,14 +9,12 @@ from ..._wakeup import Wakeup
 from ...group import Driver
 from ...observe import Repeats
 from ...transport import Service
+from .._parts import NodeParts
 from ._courier import Courier
 from ._replica import Replica
 from ._routes import Routes
 from ._sending import ChannelStatus
 from ._tasks import Tasks
-
-if TYPE_CHECKING:
-    from .._parts import NodeParts
 
 
 class Couriers:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..._errors import (
     ConfigError,
@@ -19,16 +19,14 @@ from ...replicated import Replicated, encode_library_error
 from ...replicated.exchange import MessageFailure, check_exchange, size_of
 from ...sessions import Waiter
 from ...wire import decode_value, encode_value
+from .._parts import NodeParts
 from ..placement._directory import DIRECTORY
 from ._checking import Checker
 from ._replica import BATCH_MAX, Replica
 
-if TYPE_CHECKING:
-    from .._manager import MultiRaftManager
-
 
 async def deliver(
-    manager: MultiRaftManager, group_id: GroupId, incarnation: int, channel: Any, messages: Any
+    parts: NodeParts, group_id: GroupId, incarnation: int, channel: Any, messages: Any
 ) -> dict[str, Any]:
     """Propose messages to their target. Any error is a reason to call again.
 
@@ -44,9 +42,9 @@ async def deliver(
             rows = _read_messages(messages)
         case _:
             raise WireError("a channel must be [source, birth, key, position]")
-    group = manager.get_group(group_id)
+    group = parts.replicas.get(group_id)
     if group.key.incarnation != incarnation:
-        raise GroupNotFoundError(f"group {group_id} was re-created on node {manager.node_id}")
+        raise GroupNotFoundError(f"group {group_id} was re-created on node {parts.node_id}")
     if group_id == DIRECTORY or not isinstance(group.machine, Replicated):
         return {"failure": [ConfigError.__name__, f"group {group_id} accepts no messages"]}
     replica = Replica(driver_of(group))

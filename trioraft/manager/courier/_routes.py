@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 from weakref import WeakValueDictionary
 
 import trio
@@ -15,10 +15,8 @@ from ..._types import GroupId
 from ...client import ConnectionPool, RemoteGroup, Route, is_named, locate
 from ...transport import Service
 from .._calling import start_pool
+from .._parts import NodeParts
 from ..placement._directory import DIRECTORY, Directory
-
-if TYPE_CHECKING:
-    from .._parts import NodeParts
 
 _KEPT_MAX: Final = 4096
 _CALLS_MAX: Final = 128

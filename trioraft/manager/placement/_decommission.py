@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 import attrs
 import trio
@@ -35,12 +35,10 @@ from ...client import (
     connect_peer,
     describe_blocked,
 )
+from .._config import PlacementConfig
+from .._parts import NodeParts
 from ._directory import DIRECTORY, Directory
 from ._progress import MOVES_MAX, blocked_move, remaining_moves, why_nothing_moves, why_voter_stays
-
-if TYPE_CHECKING:
-    from .._config import PlacementConfig
-    from .._parts import NodeParts
 
 GROUPS_MAX: Final = 1000
 """The most groups in one response."""

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from ..._errors import RaftError
 from ..._types import GroupKey, NodeId
 from ...client import connect_peer
+from .._parts import NodeParts
 from .._replicas import check_incarnation
 from ._directory import DIRECTORY
-
-if TYPE_CHECKING:
-    from .._parts import NodeParts
 
 _ASK_SECONDS: Final = 3.0
 

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from ..._errors import VersionError, explain
 from ...replicated import calls_of, upgrade_to
 from .._config import PlacementConfig
+from .._parts import NodeParts
 from ._directory import ZONES_LEVEL, ZONES_VERSION, Directory
 from ._exposure import layout_warnings
-
-if TYPE_CHECKING:
-    from .._parts import NodeParts
 
 _log = logging.getLogger("trioraft.node")
 

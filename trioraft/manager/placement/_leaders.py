@@ -12,7 +12,7 @@ publishes the next one after `INTERVAL`, so that a rolling restart does not move
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 import trio
 
@@ -20,10 +20,8 @@ from ..._errors import RaftError, explain
 from ..._types import GroupId
 from ...group import Driver, RaftGroup
 from .._balance import hand_over, plan_balance
+from .._parts import NodeParts
 from ._directory import DIRECTORY, ZONES_VERSION, Directory
-
-if TYPE_CHECKING:
-    from .._parts import NodeParts
 
 _log = logging.getLogger("trioraft.node")
 

@@ -7,15 +7,13 @@ gets the same response whether or not it exists.
 from __future__ import annotations
 
 from collections.abc import Mapping, Set as AbstractSet
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from ..._errors import GroupNotFoundError, NotAllowedError
 from ..._types import GroupId
 from ...client import is_named, sharded_map_of
 from .._config import Right, Rights
-
-if TYPE_CHECKING:
-    from .._manager import MultiRaftManager
+from .._parts import NodeParts
 
 _READER: Final = Rights()
 
@@ -28,8 +26,8 @@ def covers(groups: AbstractSet[GroupId | str], target: GroupId | str | None) -> 
 class Access:
     """The rights of one node's clients."""
 
-    def __init__(self, manager: MultiRaftManager, clients: Mapping[str, Rights]) -> None:
-        self._manager, self._clients = manager, clients
+    def __init__(self, parts: NodeParts, clients: Mapping[str, Rights]) -> None:
+        self._parts, self._clients = parts, clients
 
     def check(self, client: str, what: str, right: Right | None, group_id: Any) -> None:
         """Check a request for a group, or for the whole node if `group_id` is None.
@@ -39,7 +37,7 @@ class Access:
             GroupNotFoundError: the group does not have one of the client's names, as far as this
                 node knows. The client then tries another node, or looks the group up.
         """
-        rights, node = self._clients.get(client, _READER), self._manager.node_id
+        rights, node = self._clients.get(client, _READER), self._parts.node_id
         if right not in rights.may and (right is not None or not rights.may):
             raise NotAllowedError(
                 f"client {client!r} has no right to {right or 'do anything'} on node {node}, which"
@@ -54,7 +52,7 @@ class Access:
         # NB: this excludes the directory's own id, whose label a named group could have too.
         if is_named(group_id) and any(type(each) is str for each in groups):
             # The local directory replica may lag, but an id never changes its name.
-            if covers(groups, self._manager.name_of(group_id)):
+            if covers(groups, self._parts.directory.name_of(group_id)):
                 return
             raise GroupNotFoundError(
                 f"group {group_id} is not on node {node}, or {self.rejection(client)}"
@@ -93,7 +91,7 @@ class Access:
         groups = self._clients.get(client, _READER).groups or ()
         ordered = sorted(groups, key=lambda each: (type(each) is str, each))
         allowed = ", ".join(map(repr, ordered)) or "none"
-        node = self._manager.node_id
+        node = self._parts.node_id
         return NotAllowedError(
             f"client {client!r} may only access these groups on node {node}: {allowed}"
         )

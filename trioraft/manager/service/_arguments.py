@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..._errors import ConfigError, GroupNotFoundError, NotReplicatedError, RaftError, repr_of
 from ..._types import GroupId, GroupKey
 from ...group import RaftGroup
 from ...replicated import Replicated
-
-if TYPE_CHECKING:
-    from .._manager import MultiRaftManager
+from .._parts import NodeParts
 
 
 def check_node_id(node_id: Any) -> None:
@@ -32,16 +30,16 @@ def object_of(group: RaftGroup) -> Replicated:
     return group.machine
 
 
-def group_of(manager: MultiRaftManager, group_id: GroupId, incarnation: int | None) -> RaftGroup:
-    group = manager.get_group(group_id)
+def group_of(parts: NodeParts, group_id: GroupId, incarnation: int | None) -> RaftGroup:
+    group = parts.replicas.get(group_id)
     if not isinstance(incarnation, int | None):
         raise ConfigError(f"an incarnation must be an integer, not {repr_of(incarnation)}")
     if incarnation not in {None, group.key.incarnation}:
-        raise recreated_error(manager, group, GroupKey(group_id, incarnation or 0))
+        raise recreated_error(parts, group, GroupKey(group_id, incarnation or 0))
     return group
 
 
-def recreated_error(manager: MultiRaftManager, group: RaftGroup, wanted: GroupKey) -> RaftError:
+def recreated_error(parts: NodeParts, group: RaftGroup, wanted: GroupKey) -> RaftError:
     return GroupNotFoundError(
-        f"group {group.id} was re-created: node {manager.node_id} has {group.key}, not {wanted}"
+        f"group {group.id} was re-created: node {parts.node_id} has {group.key}, not {wanted}"
     )

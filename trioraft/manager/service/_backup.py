@@ -15,7 +15,7 @@ from __future__ import annotations
 import time
 from functools import partial
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from ..._errors import ConfigError, StorageError, check_flag, repr_of
 from ..._types import NOTHING, EntryId, GroupId, GroupKey
@@ -25,12 +25,9 @@ from ...replicated.exchange import Channel, Exchange
 from ...storage import SnapshotReader
 from ...transport import SendPiece
 from ...wire import encode_value
-from .._parts import parts_of
+from .._parts import NodeParts
 from ..admin._pending import has_exchange
 from ..courier import Replica
-
-if TYPE_CHECKING:
-    from .._manager import MultiRaftManager
 
 PIECE_BYTES: Final = 256 << 10
 
@@ -41,7 +38,7 @@ _HOLD_SECONDS_MAX: Final = 60
 
 
 async def send_backup(
-    manager: MultiRaftManager,
+    parts: NodeParts,
     send: SendPiece,
     group_id: GroupId,
     stale: bool = False,
@@ -68,11 +65,11 @@ async def send_backup(
         StorageError: the snapshot cannot be read, or the pinned one is ``missing``.
     """
     check_flag("stale", stale)
-    group = manager.get_group(group_id)
+    group = parts.replicas.get(group_id)
     at = NOTHING if snapshot is None else _entry(snapshot)
     reader: SnapshotReader | None
     if backup is not None:
-        reader, offset = await _open_pinned(manager, group, at, backup), 0
+        reader, offset = await _open_pinned(parts, group, at, backup), 0
     elif (reader := await _open_resumed(group, at, offset)) is None:
         # After a restart, replaying a large state can take longer than a read's timeout.
         await group.wait_applied(group.status().commit_index)
@@ -82,11 +79,11 @@ async def send_backup(
         offset = 0
     try:
         head = {
-            "cluster": manager.identity.cluster_id,
-            "node": manager.node_id,
+            "cluster": parts.identity.cluster_id,
+            "node": parts.node_id,
             "time": int(time.time() * 1000),
             "incarnation": group.key.incarnation,
-            "class": parts_of(manager).hosting.class_of(group_id),
+            "class": parts.hosting.class_of(group_id),
             "snapshot": [at.index, at.term],
             "size": reader.size,
             "offset": offset,
@@ -99,11 +96,11 @@ async def send_backup(
         reader.close()
 
 
-async def read_exchange(manager: MultiRaftManager, group_id: GroupId) -> dict[str, Any]:
+async def read_exchange(parts: NodeParts, group_id: GroupId) -> dict[str, Any]:
     """Return a digest of all that a group has ``accepted``, and its ``peers``: the groups from
     which it has accepted a message, or which have confirmed one. The read is linearizable.
     """
-    group = manager.get_group(group_id)
+    group = parts.replicas.get(group_id)
     await group.wait_applied(group.status().commit_index)  # as in `send_backup`
     await group.read_barrier()
     if not isinstance(group.machine, Replicated):
@@ -122,7 +119,7 @@ def _summarize(key: GroupKey, exchange: Exchange) -> dict[str, Any]:
 
 
 async def hold_deliveries(
-    manager: MultiRaftManager, group_id: GroupId, backup: int, seconds: float
+    parts: NodeParts, group_id: GroupId, backup: int, seconds: float
 ) -> dict[str, Any]:
     """Let a group accept no message for `seconds`, or end that hold with 0. Return the result of
     `read_exchange` within the hold. A group without an exchange gets no entry.
@@ -130,18 +127,18 @@ async def hold_deliveries(
     _check_id(backup)
     if type(seconds) not in (int, float) or not 0 <= seconds <= _HOLD_SECONDS_MAX:
         raise ConfigError(f"a hold lasts 0 to {_HOLD_SECONDS_MAX} seconds, not {repr_of(seconds)}")
-    group = manager.get_group(group_id)
-    summary = await read_exchange(manager, group_id)
+    group = parts.replicas.get(group_id)
+    summary = await read_exchange(parts, group_id)
     if not has_exchange(group.machine):
         return summary
     await Replica(driver_of(group)).propose("hold", id=backup, seconds=seconds)
-    return await read_exchange(manager, group_id) if seconds else summary
+    return await read_exchange(parts, group_id) if seconds else summary
 
 
-async def pin_snapshot(manager: MultiRaftManager, group_id: GroupId, backup: int) -> list[int]:
+async def pin_snapshot(parts: NodeParts, group_id: GroupId, backup: int) -> list[int]:
     """Take a snapshot of a group's latest state, and pin it. Return its index and term."""
     _check_id(backup)
-    group, parts = manager.get_group(group_id), parts_of(manager)
+    group = parts.replicas.get(group_id)
     await group.read_barrier()
     at, reader = await _take(group)
     if parts.hosting.is_stopping:
@@ -151,11 +148,11 @@ async def pin_snapshot(manager: MultiRaftManager, group_id: GroupId, backup: int
     return [at.index, at.term]
 
 
-def keep_pins(manager: MultiRaftManager, backup: int, keep: bool) -> None:
+def keep_pins(parts: NodeParts, backup: int, keep: bool) -> None:
     """Renew all pins of a backup on this node, or drop them."""
     _check_id(backup)
     check_flag("keep", keep)
-    pins = parts_of(manager).pins
+    pins = parts.pins
     (pins.renew if keep else pins.drop)(backup)
 
 
@@ -181,10 +178,10 @@ async def _take(group: RaftGroup) -> tuple[EntryId, SnapshotReader]:
 
 
 async def _open_pinned(
-    manager: MultiRaftManager, group: RaftGroup, at: EntryId, backup: int
+    parts: NodeParts, group: RaftGroup, at: EntryId, backup: int
 ) -> SnapshotReader:
     _check_id(backup)
-    reader = parts_of(manager).pins.take(backup, group.key, at) or await _open(group, at)
+    reader = parts.pins.take(backup, group.key, at) or await _open(group, at)
     if reader is None:
         text = "its snapshot was replaced before the backup could copy it: raise `ulimit -n`"
         raise StorageError("missing", f"group {group.id}", text)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import trio
 
@@ -24,12 +24,9 @@ from ...replicated.exchange import (
     state_of,
     undelivered_decision,
 )
-from .._parts import parts_of
+from .._parts import NodeParts
 from ..admin._pending import report_pending
 from ..courier import Replica
-
-if TYPE_CHECKING:
-    from .._manager import MultiRaftManager
 
 T = TypeVar("T")
 
@@ -45,8 +42,8 @@ _FAILURE: Final = (
 )
 
 
-def _with_exchange(manager: MultiRaftManager, first: GroupId) -> Iterator[Driver]:
-    running = parts_of(manager).hosting.running
+def _with_exchange(parts: NodeParts, first: GroupId) -> Iterator[Driver]:
+    running = parts.hosting.running
     for group_id in sorted(each for each in running if each >= first):
         driver = running.get(group_id)
         if driver is not None and driver.machine._trioraft_has_exchange():
@@ -64,10 +61,10 @@ async def _read(driver: Driver, read: Callable[[Exchange], T]) -> T | None:
 
 
 async def _read_current(
-    manager: MultiRaftManager, group_id: GroupId, read: Callable[[Exchange], T]
+    parts: NodeParts, group_id: GroupId, read: Callable[[Exchange], T]
 ) -> T | None:
     try:
-        group = manager.get_group(group_id)
+        group = parts.replicas.get(group_id)
     except GroupNotFoundError as error:
         # NB: the service has found its data. Reporting it as absent would let an operator
         # contradict a decision in its log.
@@ -85,19 +82,19 @@ def _check(*arguments: tuple[Any, type]) -> None:
 # --- all groups of the node -----------------------------------------------------------------------
 
 
-async def pending_groups(manager: MultiRaftManager, after: GroupId = -1) -> list[dict[str, Any]]:
+async def pending_groups(parts: NodeParts, after: GroupId = -1) -> list[dict[str, Any]]:
     """Return a page of the groups that have a lock or undelivered messages, or may have. The
     ``leader`` of the latter is None.
     """
     _check((after, int))
-    hosting, rows = parts_of(manager).hosting, list[dict[str, Any]]()
+    hosting, rows = parts.hosting, list[dict[str, Any]]()
     for group_id in sorted(each for each in hosting.on_disk() if each > after):
         driver = hosting.running.get(group_id)
         has_exchange = driver is not None and driver.machine._trioraft_has_exchange()
         if has_exchange or hosting.resumption.may_have_work(group_id):
             await trio.lowlevel.checkpoint()
             if (row := await _pending_row(driver)) is not None:
-                rows.append({"group": group_id, "name": manager.name_of(group_id), **row})
+                rows.append({"group": group_id, "name": parts.directory.name_of(group_id), **row})
             if len(rows) == _GROUPS_MAX:
                 break
     return rows
@@ -126,28 +123,28 @@ def _is_replaying(driver: Driver) -> bool:
 
 
 async def list_channel_ends(
-    manager: MultiRaftManager, group_id: GroupId = -1, after: str = ""
+    parts: NodeParts, group_id: GroupId = -1, after: str = ""
 ) -> list[list[Any]]:
     """Return a page of the channels of the groups led here, as rows of the group's id and name and
     an item of `channel_ends`. The arguments are from the last row of the previous page.
     """
     _check((group_id, int), (after, str))
     rows = list[list[Any]]()
-    for driver in _with_exchange(manager, group_id):
+    for driver in _with_exchange(parts, group_id):
         if driver.is_leader and len(rows) < _ENDS_MAX:
             start = after if driver.id == group_id else ""
             read = partial(channel_ends, after=start, count=_ENDS_MAX - len(rows))
-            name = manager.name_of(driver.id)
+            name = parts.directory.name_of(driver.id)
             rows += ([driver.id, name, *end] for end in await _read(driver, read) or ())
     return rows
 
 
-async def find_transaction(manager: MultiRaftManager, key: int) -> list[dict[str, Any]]:
+async def find_transaction(parts: NodeParts, key: int) -> list[dict[str, Any]]:
     """Return the groups whose local replicas know a transaction, each with its `state_of`."""
     _check((key, int))
     return [
-        {"group": driver.id, "name": manager.name_of(driver.id), "state": state}
-        for driver in _with_exchange(manager, 0)
+        {"group": driver.id, "name": parts.directory.name_of(driver.id), "state": state}
+        for driver in _with_exchange(parts, 0)
         if (state := await _read(driver, partial(state_of, key=key)))
     ]
 
@@ -156,7 +153,7 @@ async def find_transaction(manager: MultiRaftManager, key: int) -> list[dict[str
 
 
 async def transaction_state(
-    manager: MultiRaftManager, group_id: GroupId, key: int, participant: GroupId
+    parts: NodeParts, group_id: GroupId, key: int, participant: GroupId
 ) -> list[str | None]:
     """Return a group's `state_of` a transaction, and its `undelivered_decision`."""
     _check((key, int), (participant, int))
@@ -164,11 +161,11 @@ async def transaction_state(
     def read(exchange: Exchange) -> list[str | None]:
         return [state_of(exchange, key), undelivered_decision(exchange, key, participant)]
 
-    return await _read_current(manager, group_id, read) or [None, None]
+    return await _read_current(parts, group_id, read) or [None, None]
 
 
 async def accepted_position(
-    manager: MultiRaftManager, group_id: GroupId, source: GroupId, birth: str, key: str
+    parts: NodeParts, group_id: GroupId, source: GroupId, birth: str, key: str
 ) -> list[int]:
     """Return the position up to which a group has accepted the messages of a channel."""
     _check((source, int), (birth, str), (key, str))
@@ -176,11 +173,11 @@ async def accepted_position(
     def read(exchange: Exchange) -> Position:
         return exchange.channels.accepted(source, birth, key)
 
-    return [*(await _read_current(manager, group_id, read) or Position())]
+    return [*(await _read_current(parts, group_id, read) or Position())]
 
 
 async def channel_state(
-    manager: MultiRaftManager, group_id: GroupId, key: str, number: int = 0, mark: int = 0
+    parts: NodeParts, group_id: GroupId, key: str, number: int = 0, mark: int = 0
 ) -> dict[str, Any] | None:
     """Describe an outgoing channel, and whether it ``has_sent`` the given position."""
     _check((key, str), (number, int), (mark, int))
@@ -190,32 +187,28 @@ async def channel_state(
         has_sent = exchange.channels.has_sent(key, Position(number, mark))
         return None if channel is None else describe_channel(channel) | {"has_sent": has_sent}
 
-    return await _read_current(manager, group_id, read)
+    return await _read_current(parts, group_id, read)
 
 
-async def settle(
-    manager: MultiRaftManager, group_id: GroupId, key: int, is_committed: bool
-) -> bool:
+async def settle(parts: NodeParts, group_id: GroupId, key: int, is_committed: bool) -> bool:
     """Decide a transaction at a participant. Return whether that was locked for it."""
     _check((key, int))
     check_flag("is_committed", is_committed)
-    return bool(await _propose(manager, group_id, "settle", key=key, is_committed=is_committed))
+    return bool(await _propose(parts, group_id, "settle", key=key, is_committed=is_committed))
 
 
 async def close_channel(
-    manager: MultiRaftManager, group_id: GroupId, key: str, birth: str, is_resent: bool
+    parts: NodeParts, group_id: GroupId, key: str, birth: str, is_resent: bool
 ) -> int:
     """End a channel, and send its messages again or fail them. Return their number."""
     _check((key, str), (birth, str))
     check_flag("is_resent", is_resent)
     failure = None if is_resent else [*_FAILURE]
-    return int(await _propose(manager, group_id, "close", key=key, birth=birth, failure=failure))
+    return int(await _propose(parts, group_id, "close", key=key, birth=birth, failure=failure))
 
 
-async def _propose(
-    manager: MultiRaftManager, group_id: GroupId, name: str, **arguments: Any
-) -> Any:
+async def _propose(parts: NodeParts, group_id: GroupId, name: str, **arguments: Any) -> Any:
     # NB: the entry would stop the replicas of any other group.
-    if not await _read_current(manager, group_id, lambda _: True):
+    if not await _read_current(parts, group_id, lambda _: True):
         raise ConfigError(f"group {group_id} has no messages or transactions to settle")
-    return await Replica(driver_of(manager.get_group(group_id))).propose(name, **arguments)
+    return await Replica(driver_of(parts.replicas.get(group_id))).propose(name, **arguments)

@@ -2,35 +2,31 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..._errors import ConfigError, check_flag
 from ..._types import GroupId, NodeId
+from .._parts import NodeParts
 from ..admin._report import ROWS_MAX, group_rows
-
-if TYPE_CHECKING:
-    from .._manager import MultiRaftManager
 
 
 def list_rows(
-    manager: MultiRaftManager, troubled: bool = False, after: GroupId = -1, count: int = ROWS_MAX
+    parts: NodeParts, troubled: bool = False, after: GroupId = -1, count: int = ROWS_MAX
 ) -> list[dict[str, Any]]:
     if type(after) is not int or type(count) is not int or not 1 <= count <= ROWS_MAX:
         raise ConfigError(
             f"a page of groups has 1 to {ROWS_MAX} rows, and `after` must be a group id"
         )
     check_flag("troubled", troubled)
-    return group_rows(manager, troubled=bool(troubled), after=after, count=count)
+    return group_rows(parts, troubled=bool(troubled), after=after, count=count)
 
 
-async def transfer(
-    manager: MultiRaftManager, group_id: GroupId, target: NodeId | None = None
-) -> NodeId:
-    return await manager.get_group(group_id).transfer_leadership(target)
+async def transfer(parts: NodeParts, group_id: GroupId, target: NodeId | None = None) -> NodeId:
+    return await parts.replicas.get(group_id).transfer_leadership(target)
 
 
 async def change_members(
-    manager: MultiRaftManager,
+    parts: NodeParts,
     group_id: GroupId,
     voters: list[NodeId] | None,
     learners: list[NodeId] | None,
@@ -47,7 +43,7 @@ async def change_members(
             raise ConfigError(
                 "voters and learners must be lists of node ids, and addresses a map from node ids"
             )
-    group = manager.get_group(group_id)
+    group = parts.replicas.get(group_id)
     status, expect = group.status(), None
     if voters is None or learners is None:
         expect = status.configuration_index  # fail if the members that we keep have changed
@@ -59,7 +55,7 @@ async def change_members(
     return {"voters": voters, "learners": learners, "configuration": index}
 
 
-async def snapshot(manager: MultiRaftManager, group_id: GroupId) -> list[int]:
+async def snapshot(parts: NodeParts, group_id: GroupId) -> list[int]:
     """Take a snapshot, and return the index and term of its last entry."""
-    at = await manager.get_group(group_id).snapshot()
+    at = await parts.replicas.get(group_id).snapshot()
     return [at.index, at.term]

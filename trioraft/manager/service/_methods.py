@@ -1,7 +1,7 @@
 """The table of the methods that clients can call, with the right that each requires.
 
 To add a method, write a function in the module of its family, and add a row. The function receives
-the manager and the client's arguments, which are decoded but not validated. It must return a
+the `NodeParts` and the client's arguments, which are decoded but not validated. It must return a
 serializable value, and its errors are sent to the client.
 """
 
@@ -16,6 +16,7 @@ import attrs
 
 from .._config import Right
 from .._draining import drain
+from .._operations import Operations
 from ..admin._report import group_rankings, group_report, node_report
 from ..courier import deliver
 from . import _backup, _doubts, _groups, _named, _nodes, _objects, _reads
@@ -26,8 +27,8 @@ class Method:
     """A row of `METHODS`."""
 
     run: Callable[..., Any]
-    """A sync or async function. It receives the manager, a chunk sender if this is a stream, and
-    the client's arguments.
+    """A sync or async function. It receives the `NodeParts`, a chunk sender if this is a stream,
+    and the client's arguments.
     """
     right: Right | None
     """The required right. None accepts any right."""
@@ -42,6 +43,8 @@ class Method:
     """
     is_for_nodes: bool = False
     """Whether only nodes may call it, and only directly."""
+    takes_operations: bool = False
+    """Whether it receives the node's `Operations` instead of its parts."""
 
     @cached_property
     def signature(self) -> inspect.Signature:
@@ -56,31 +59,31 @@ METHODS: Final[dict[str, Method]] = {
     "transfer": Method(_groups.transfer, "operate", of_group=True),
     "change-members": Method(_groups.change_members, "operate", of_group=True),
     "snapshot": Method(_groups.snapshot, "operate", of_group=True),
-    "mark-ready": Method(lambda manager: manager.mark_ready(), "operate"),
-    "admit": Method(lambda manager, node: manager.admit(node), "operate"),
-    "cancel-admission": Method(lambda manager, node: manager.cancel_admission(node), "operate"),
-    "waiting-nodes": Method(lambda manager: dict(manager.waiting_nodes), "read"),
-    "forget-node": Method(_nodes.forget_node, "operate"),
-    "forget-store": Method(_nodes.forget_store, "operate"),
-    "create-group": Method(_named.create_group, "operate"),
-    "find-group": Method(_named.find_group, None, is_lookup=True),
-    "locate-group": Method(_named.locate_group, None, is_lookup=True),
-    "list-groups": Method(_named.list_groups, "read"),
-    "resize-group": Method(_named.resize_group, "operate"),
-    "delete-group": Method(_named.delete_group, "operate"),
-    "plan": Method(_named.plan, "read"),
-    "rebalance": Method(_named.rebalance, "operate"),
-    "rebalance-progress": Method(_named.rebalance_progress, "read"),
-    "decommission": Method(_nodes.decommission, "operate"),
-    "decommission-progress": Method(_nodes.decommission_progress, "read"),
-    "cancel-decommission": Method(_nodes.cancel_decommission, "operate"),
+    "mark-ready": Method(Operations.mark_ready, "operate", takes_operations=True),
+    "admit": Method(lambda parts, node: parts.join_requests.admit(node), "operate"),
+    "cancel-admission": Method(lambda parts, node: parts.join_requests.cancel(node), "operate"),
+    "waiting-nodes": Method(lambda parts: dict(parts.join_requests.waiting()), "read"),
+    "forget-node": Method(_nodes.forget_node, "operate", takes_operations=True),
+    "forget-store": Method(_nodes.forget_store, "operate", takes_operations=True),
+    "create-group": Method(_named.create_group, "operate", takes_operations=True),
+    "find-group": Method(_named.find_group, None, is_lookup=True, takes_operations=True),
+    "locate-group": Method(_named.locate_group, None, is_lookup=True, takes_operations=True),
+    "list-groups": Method(_named.list_groups, "read", takes_operations=True),
+    "resize-group": Method(_named.resize_group, "operate", takes_operations=True),
+    "delete-group": Method(_named.delete_group, "operate", takes_operations=True),
+    "plan": Method(_named.plan, "read", takes_operations=True),
+    "rebalance": Method(_named.rebalance, "operate", takes_operations=True),
+    "rebalance-progress": Method(_named.rebalance_progress, "read", takes_operations=True),
+    "decommission": Method(_nodes.decommission, "operate", takes_operations=True),
+    "decommission-progress": Method(_nodes.decommission_progress, "read", takes_operations=True),
+    "cancel-decommission": Method(_nodes.cancel_decommission, "operate", takes_operations=True),
     "groups-with": Method(_nodes.list_groups_with, "read"),
     "backup": Method(_backup.send_backup, "operate", of_group=True, is_stream=True),
     "backup-read": Method(_backup.read_exchange, "operate", of_group=True),
     "backup-hold": Method(_backup.hold_deliveries, "operate", of_group=True),
     "backup-pin": Method(_backup.pin_snapshot, "operate", of_group=True),
     "backup-keep": Method(_backup.keep_pins, "operate"),
-    "nodes": Method(lambda manager: dict(manager.addresses), None),
+    "nodes": Method(lambda parts: parts.book.addresses(), None),
     "topology": Method(_nodes.topology, None),
     "object": Method(_objects.describe_object, None, of_group=True),
     "current-object": Method(_objects.current_object, None, of_group=True),

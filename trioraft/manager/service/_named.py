@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 import attrs
 import trio
@@ -13,36 +13,33 @@ from ..._errors import ConfigError, RaftError, repr_of
 from ..._types import GroupId, NodeId
 from ...client import CONFIRM_TIMEOUT, PlacedGroup, Progress, check_target
 from ...group import driver_of
+from .._operations import Operations
 from ..placement._directory import DIRECTORY, Directory
 from ._arguments import check_node_id
-
-if TYPE_CHECKING:
-    from .._manager import MultiRaftManager
-
 
 NAMES_MAX: Final = 1000
 """The maximum page size of a list of named groups."""
 
 
 async def create_group(
-    manager: MultiRaftManager, name: str, class_name: str, replicas: int = 3
+    operations: Operations, name: str, class_name: str, replicas: int = 3
 ) -> dict[str, Any]:
-    return _describe(await manager.create_group(name, class_name, replicas=replicas))
+    return _describe(await operations.create_group(name, class_name, replicas))
 
 
-async def find_group(manager: MultiRaftManager, name: str) -> dict[str, Any]:
-    return _describe(await manager.find_group(name))
+async def find_group(operations: Operations, name: str) -> dict[str, Any]:
+    return _describe(await operations.find_group(name))
 
 
-async def locate_group(manager: MultiRaftManager, target: GroupId | str) -> dict[str, Any]:
+async def locate_group(operations: Operations, target: GroupId | str) -> dict[str, Any]:
     """Look up a named group by name or id, even if the directory has no quorum.
 
     Returns the ``group`` or None, whether the directory's leader confirmed that this
     ``is_current``, and the ``index`` that it reflects.
     """
     check_target(target)
-    _ = manager.placement  # raises if this node has none
-    replica, is_current = manager.get_group(DIRECTORY), False
+    _ = operations.placement  # raises if this node has none
+    replica, is_current = operations.parts.replicas.get(DIRECTORY), False
     driver = driver_of(replica)
     with trio.move_on_after(CONFIRM_TIMEOUT), suppress(RaftError):
         await driver.retries.read(replica.read_barrier)
@@ -54,12 +51,12 @@ async def locate_group(manager: MultiRaftManager, target: GroupId | str) -> dict
 
 
 async def list_groups(
-    manager: MultiRaftManager, after: str = "", count: int = NAMES_MAX
+    operations: Operations, after: str = "", count: int = NAMES_MAX
 ) -> list[dict[str, Any]]:
     """Return a page of named groups, sorted by name and starting after `after`."""
     if type(after) is not str or type(count) is not int or not 1 <= count <= NAMES_MAX:
         raise ConfigError(f"a page of names has 1 to {NAMES_MAX} rows, and `after` must be a name")
-    groups = (group for group in await manager.list_groups() if group.name > after)
+    groups = (group for group in await operations.placement.list_groups() if group.name > after)
     return [_describe(group) for group in islice(groups, count)]
 
 
@@ -68,24 +65,26 @@ def _describe(group: PlacedGroup) -> dict[str, Any]:
     return attrs.asdict(group) | {"nodes": list(group.nodes)}
 
 
-async def resize_group(manager: MultiRaftManager, name: str, replicas: int) -> None:
-    await manager.resize_group(name, replicas=replicas)
+async def resize_group(operations: Operations, name: str, replicas: int) -> None:
+    await operations.placement.resize(name, replicas)
 
 
-async def delete_group(manager: MultiRaftManager, name: str) -> None:
-    await manager.delete_group(name)
+async def delete_group(operations: Operations, name: str) -> None:
+    await operations.delete_group(name)
 
 
-async def plan(manager: MultiRaftManager, without: list[NodeId]) -> list[dict[str, Any]]:
-    return [attrs.asdict(move) for move in await manager.plan(without=_nodes(without))]
+async def plan(operations: Operations, without: list[NodeId]) -> list[dict[str, Any]]:
+    nodes = _nodes(without)
+    return [attrs.asdict(move) for move in await operations.placement.plan(nodes)]
 
 
-async def rebalance(manager: MultiRaftManager, without: list[NodeId]) -> list[dict[str, Any]]:
-    return [attrs.asdict(move) for move in await manager.rebalance(without=_nodes(without))]
+async def rebalance(operations: Operations, without: list[NodeId]) -> list[dict[str, Any]]:
+    nodes = _nodes(without)
+    return [attrs.asdict(move) for move in await operations.placement.rebalance(nodes)]
 
 
-async def rebalance_progress(manager: MultiRaftManager) -> Progress:
-    return await manager.placement.decommissioner.rebalance_progress()
+async def rebalance_progress(operations: Operations) -> Progress:
+    return await operations.placement.decommissioner.rebalance_progress()
 
 
 def _nodes(nodes: Any) -> list[NodeId]:

@@ -2,46 +2,44 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..._types import GroupId, NodeId
 from ...client import Progress
-from .._parts import parts_of
+from .._operations import Operations
+from .._parts import NodeParts
 from ..placement._decommission import groups_with
 from ._arguments import check_node_id
 
-if TYPE_CHECKING:
-    from .._manager import MultiRaftManager
 
-
-def topology(manager: MultiRaftManager) -> dict[str, Any]:
+def topology(parts: NodeParts) -> dict[str, Any]:
     """Return the addresses of all nodes, and the ids of those that this node hears from."""
-    nodes, peers = dict(manager.addresses), parts_of(manager).peers
-    return {"nodes": nodes, "live": sorted({manager.node_id, *filter(peers.is_live, nodes)})}
+    nodes, peers = parts.book.addresses(), parts.peers
+    return {"nodes": nodes, "live": sorted({parts.node_id, *filter(peers.is_live, nodes)})}
 
 
-def list_groups_with(manager: MultiRaftManager, node_id: NodeId) -> list[GroupId]:
+def list_groups_with(parts: NodeParts, node_id: NodeId) -> list[GroupId]:
     check_node_id(node_id)
-    return groups_with(parts_of(manager), node_id)
+    return groups_with(parts, node_id)
 
 
-async def decommission(manager: MultiRaftManager, node_id: NodeId, force: bool = False) -> None:
-    await manager.placement.decommissioner.begin(node_id, force)
+async def decommission(operations: Operations, node_id: NodeId, force: bool = False) -> None:
+    await operations.placement.decommissioner.begin(node_id, force)
 
 
-async def decommission_progress(manager: MultiRaftManager, node_id: NodeId) -> Progress:
-    return await manager.placement.decommissioner.progress(node_id)
+async def decommission_progress(operations: Operations, node_id: NodeId) -> Progress:
+    return await operations.placement.decommissioner.progress(node_id)
 
 
-async def cancel_decommission(manager: MultiRaftManager, node_id: NodeId) -> None:
-    await manager.cancel_decommission(node_id)
+async def cancel_decommission(operations: Operations, node_id: NodeId) -> None:
+    await operations.placement.decommissioner.cancel(node_id)
 
 
-async def forget_node(manager: MultiRaftManager, node_id: NodeId, force: bool = False) -> None:
+async def forget_node(operations: Operations, node_id: NodeId, force: bool = False) -> None:
     check_node_id(node_id)
-    await manager.forget_node(node_id, force=force)
+    await operations.forget_node(node_id, force)
 
 
-async def forget_store(manager: MultiRaftManager, node_id: NodeId, force: bool = False) -> None:
+async def forget_store(operations: Operations, node_id: NodeId, force: bool = False) -> None:
     check_node_id(node_id)
-    await manager.forget_store(node_id, force=force)
+    await operations.forget_store(node_id, force)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
@@ -10,21 +10,18 @@ from ..._errors import ConfigError, OutcomeUnknownError
 from ..._types import GroupId
 from ...group import driver_of
 from ...replicated import Replicated, calls_of, library_method
+from .._parts import NodeParts
 from ._arguments import object_of
-
-if TYPE_CHECKING:
-    from .._manager import MultiRaftManager
-
 
 _QUOTA_SECONDS: Final = 600.0
 """The timeout of a quota call. The first one measures the whole state."""
 
 
-def describe_object(manager: MultiRaftManager, group_id: GroupId) -> dict[str, Any]:
+def describe_object(parts: NodeParts, group_id: GroupId) -> dict[str, Any]:
     """Return what a client needs to know before it can call the object of a group."""
-    group = manager.get_group(group_id)
+    group = parts.replicas.get(group_id)
     machine = object_of(group)
-    addresses = manager.addresses
+    addresses = parts.book.addresses()
     return {
         "incarnation": group.key.incarnation,
         "class": type(machine).__name__,
@@ -38,33 +35,33 @@ def describe_object(manager: MultiRaftManager, group_id: GroupId) -> dict[str, A
     }
 
 
-async def current_object(manager: MultiRaftManager, group_id: GroupId) -> dict[str, Any]:
+async def current_object(parts: NodeParts, group_id: GroupId) -> dict[str, Any]:
     """Like `describe_object`, after a read barrier."""
-    await manager.get_group(group_id).read_barrier()
-    return describe_object(manager, group_id)
+    await parts.replicas.get(group_id).read_barrier()
+    return describe_object(parts, group_id)
 
 
-async def code_versions(manager: MultiRaftManager, group_id: GroupId) -> dict[str, Any] | None:
+async def code_versions(parts: NodeParts, group_id: GroupId) -> dict[str, Any] | None:
     """Return the version in use, and the newest one in the code of each member. None: the group is
     not a replicated object.
     """
-    group = manager.get_group(group_id)
+    group = parts.replicas.get(group_id)
     if not isinstance(group.machine, Replicated):
         return None
     members = await driver_of(group).code_versions()
     return {"in_use": group.machine.version_in_use, "members": members}
 
 
-async def upgrade(manager: MultiRaftManager, group_id: GroupId, force: bool = False) -> int:
+async def upgrade(parts: NodeParts, group_id: GroupId, force: bool = False) -> int:
     """Upgrade a group to the newest version in this node's code, and return the version in use."""
-    group = manager.get_group(group_id)
+    group = parts.replicas.get(group_id)
     await group.read_barrier()  # times out without a leader; the upgrade would keep waiting
     return await object_of(group).upgrade(force=force)
 
 
-async def _call_quota(name: str, manager: MultiRaftManager, group_id: GroupId, *limit: Any) -> Any:
+async def _call_quota(name: str, parts: NodeParts, group_id: GroupId, *limit: Any) -> Any:
     """Call ``quota`` or ``set_quota`` of a group's object."""
-    group = manager.get_group(group_id)
+    group = parts.replicas.get(group_id)
     method = library_method(object_of(group), name)
     if method is None:
         raise ConfigError(
@@ -79,9 +76,9 @@ async def _call_quota(name: str, manager: MultiRaftManager, group_id: GroupId, *
     )
 
 
-async def quota(manager: MultiRaftManager, group_id: GroupId) -> Any:
-    return await _call_quota("quota", manager, group_id)
+async def quota(parts: NodeParts, group_id: GroupId) -> Any:
+    return await _call_quota("quota", parts, group_id)
 
 
-async def set_quota(manager: MultiRaftManager, group_id: GroupId, limit: int | None) -> None:
-    await _call_quota("set_quota", manager, group_id, limit)
+async def set_quota(parts: NodeParts, group_id: GroupId, limit: int | None) -> None:
+    await _call_quota("set_quota", parts, group_id, limit)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, cast, get_args
+from typing import Any, Final, cast, get_args
 
 import trio
 
@@ -10,11 +10,8 @@ from ..._errors import BusyError, ConfigError, NotLeaderError, repr_of
 from ..._types import GroupId, Index
 from ...group import AppliedEntry, LocalGroup, ReadLevel
 from ...replicated import calls_of
+from .._parts import NodeParts
 from ._arguments import check_index, group_of, object_of
-
-if TYPE_CHECKING:
-    from .._manager import MultiRaftManager
-
 
 _BEHIND_MAX: Final = 0.25
 """Seconds that a read waits for a lagging replica. The wait is short, because the replica may be
@@ -23,7 +20,7 @@ partitioned and another one may be further ahead.
 
 
 async def read(
-    manager: MultiRaftManager, group_id: GroupId, question: Any, level: ReadLevel, after: Index = 0
+    parts: NodeParts, group_id: GroupId, question: Any, level: ReadLevel, after: Index = 0
 ) -> list[Any]:
     """Run a query through the local replica, which forwards it if necessary.
 
@@ -32,26 +29,26 @@ async def read(
     Args:
         after: an index that the client has already seen. The result never reflects an older state.
     """
-    group = manager.get_group(group_id)
+    group = parts.replicas.get(group_id)
     object_of(group)
     if level != "stale":
         return [await group.read(question, level=level), 0]
-    await _catch_up(manager, group_id, after)
+    await _catch_up(parts, group_id, after)
     found = await group.read(question, level="stale")
     return [found.value, found.applied_index]
 
 
-async def _catch_up(manager: MultiRaftManager, group_id: GroupId, after: Index) -> None:
+async def _catch_up(parts: NodeParts, group_id: GroupId, after: Index) -> None:
     if after:
         with trio.move_on_after(_BEHIND_MAX) as waiting:
-            await wait_applied(manager, group_id, after)
+            await wait_applied(parts, group_id, after)
         if waiting.cancelled_caught:
-            text = f"node {manager.node_id} has not applied entry {after} of group {group_id} yet"
+            text = f"node {parts.node_id} has not applied entry {after} of group {group_id} yet"
             raise BusyError(f"{text}: try another member")
 
 
 async def wait(
-    manager: MultiRaftManager,
+    parts: NodeParts,
     group_id: GroupId,
     question: Any,
     level: ReadLevel,
@@ -66,21 +63,21 @@ async def wait(
     if level not in get_args(ReadLevel):
         raise ConfigError(f"{repr_of(level)} is not a read level")
     check_index(after)
-    group = group_of(manager, group_id, incarnation)
+    group = group_of(parts, group_id, incarnation)
     local = cast(LocalGroup, calls_of(object_of(group)).group)
     try:
-        await (_catch_up(manager, group_id, after) if level == "stale" else group.read_barrier())
+        await (_catch_up(parts, group_id, after) if level == "stale" else group.read_barrier())
         attempt = await local.wait_here(question)
     except BusyError as error:  # to the client, that would mean too many waiters, and is final
         raise NotLeaderError(None, str(error)) from error
     if attempt is None:
-        text = f"node {manager.node_id} is not following a leader of group {group_id}"
+        text = f"node {parts.node_id} is not following a leader of group {group_id}"
         raise NotLeaderError(None, text)
     return [attempt.answer, attempt.applied_index]
 
 
 async def wait_applied(
-    manager: MultiRaftManager, group_id: GroupId, index: Index, incarnation: int | None = None
+    parts: NodeParts, group_id: GroupId, index: Index, incarnation: int | None = None
 ) -> Index:
     """Wait until `index` is applied here, and return the applied index.
 
@@ -88,11 +85,11 @@ async def wait_applied(
         incarnation: the group incarnation that the index refers to; by default, the local one.
     """
     check_index(index)
-    return await group_of(manager, group_id, incarnation).wait_applied(index)
+    return await group_of(parts, group_id, incarnation).wait_applied(index)
 
 
 async def tail(
-    manager: MultiRaftManager, group_id: GroupId, after: Index, incarnation: int | None = None
+    parts: NodeParts, group_id: GroupId, after: Index, incarnation: int | None = None
 ) -> list[list[Any]]:
     """Wait for entries after `after`, and return a batch.
 
@@ -103,7 +100,7 @@ async def tail(
         incarnation: as for `wait_applied`.
     """
     check_index(after)
-    group = group_of(manager, group_id, incarnation)
+    group = group_of(parts, group_id, incarnation)
     codec = object_of(group).codec
     tail = group.tail(after + 1)
     rows: list[list[Any]] = []

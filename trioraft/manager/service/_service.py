@@ -13,7 +13,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import attrs
 import trio
@@ -43,16 +43,12 @@ from ...transport import Caller, Reply, SendPiece
 from ...wire import Ask, RequestKind
 from .._calling import Relay
 from .._config import Right, Rights
-from .._parts import parts_of
+from .._operations import Operations
 from ..placement._directory import DIRECTORY
 from . import _plans
 from ._access import Access, covers
 from ._arguments import object_of, recreated_error
 from ._methods import METHODS, Method
-
-if TYPE_CHECKING:
-    from .._manager import MultiRaftManager
-
 
 _REPORTS: Final = frozenset({"status", "groups", "nodes", "backup-keep"})
 """The methods that can be relayed although they are not about one group."""
@@ -76,8 +72,9 @@ def _read_ask(arguments: Sequence[Any]) -> Ask:
 class NodeService:
     """Implements `Service`: checks a client's rights and dispatches its requests."""
 
-    def __init__(self, manager: MultiRaftManager, clients: Mapping[str, Rights]) -> None:
-        self._manager, self._access = manager, Access(manager, clients)
+    def __init__(self, operations: Operations, clients: Mapping[str, Rights]) -> None:
+        self._operations, self._parts = operations, operations.parts
+        self._access = Access(operations.parts, clients)
         self._relay: Relay | None = None
 
     def is_operator(self, client: str) -> bool:
@@ -90,9 +87,9 @@ class NodeService:
         """See `Service.call`."""
         if method == "join":  # the only method for nodes that are not admitted
             request = arguments[0] if arguments else None
-            return await parts_of(self._manager).join_requests.handle(caller, request)
+            return await self._parts.join_requests.handle(caller, request)
         if caller.node_id is not None:
-            parts_of(self._manager).join_requests.check_member(caller.node_id)
+            self._parts.join_requests.check_member(caller.node_id)
         match method, arguments:
             case "relay", [int(node_id), str(method), *rest]:
                 return await self._call_other(caller, node_id, method, rest, send)
@@ -111,7 +108,8 @@ class NodeService:
         if caller.name is not None and method in ("read", "wait") and len(arguments) > 1:
             question = _plans.own_question(caller.name, arguments[1])
             arguments = [arguments[0], question, *arguments[2:]]
-        given = [self._manager, *((send,) if send else ()), *arguments]
+        node = self._operations if found.takes_operations else self._parts
+        given = [node, *((send,) if send else ()), *arguments]
         try:
             found.signature.bind(*given)
         except TypeError as error:
@@ -131,7 +129,7 @@ class NodeService:
         found = METHODS.get(method)
         if found is None:
             raise UnknownMethodError(
-                f"node {self._manager.node_id} knows no method {method!r}: is its version older"
+                f"node {self._parts.node_id} knows no method {method!r}: is its version older"
                 " than that of the caller?",
                 method,
             )
@@ -155,7 +153,7 @@ class NodeService:
     ) -> Any:
         """Check a request as if it were for this node, and pass it on to another."""
         if self._relay is None:
-            self._relay = Relay(parts_of(self._manager), self)
+            self._relay = Relay(self._parts, self)
         run = partial(self._relay.call, caller.name, node_id, method, arguments, send)
         if method == "ask":
             self._check_ask(caller, _read_ask(arguments))
@@ -208,7 +206,7 @@ class NodeService:
         """Check that the client may send a request of this kind to its group."""
         key, kind = request.group, request.kind
         if caller.node_id is not None:
-            parts_of(self._manager).join_requests.check_member(caller.node_id)
+            self._parts.join_requests.check_member(caller.node_id)
         right = _REQUEST_RIGHTS.get(kind)
         if right is None:
             raise ConfigError(f"a client cannot send a group a {kind.name} request")
@@ -226,10 +224,10 @@ class NodeService:
         """Validate a request, and return its group and the payload to submit."""
         self._check_ask(caller, request)
         key, kind, payload = request.group, request.kind, request.payload
-        group = self._manager.get_group(key.group_id)
+        group = self._parts.replicas.get(key.group_id)
         machine = object_of(group)
         if group.key != key:
-            raise recreated_error(self._manager, group, key)
+            raise recreated_error(self._parts, group, key)
         if kind is not RequestKind.SESSION:
             if caller.name is not None:
                 payload = _plans.own_encoded_question(caller.name, payload)
@@ -246,7 +244,7 @@ class NodeService:
                     f" {group.config.entry_bytes_max}"
                 )
             # NB: an unknown command would stop every replica.
-            announced = partial(parts_of(self._manager).node.versions.announced, driver_of(group))
+            announced = partial(self._parts.node.versions.announced, driver_of(group))
             if (name := check_call(machine, command, announced)) and caller.name is not None:
                 self._access.check(caller.name, f"{name}()", "operate", key.group_id)
             own = command if caller.name is None else _plans.own_command(caller.name, command)
@@ -259,9 +257,9 @@ class NodeService:
     def _check_group(self, group_id: Any) -> None:
         if type(group_id) is not int:
             raise ConfigError(f"a group id must be an integer, not {repr_of(group_id)}")
-        found = parts_of(self._manager).storage.recovered.get(group_id)
+        found = self._parts.storage.recovered.get(group_id)
         if found is None or found.tombstone is not None:
             raise GroupNotFoundError(
-                f"group {group_id} is not on node {self._manager.node_id}: run `trioraft groups`"
+                f"group {group_id} is not on node {self._parts.node_id}: run `trioraft groups`"
                 " to list its groups"
             )
