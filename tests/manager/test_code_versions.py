@@ -121,7 +121,7 @@ async def test_clients_are_checked_too(thread_clock):
             with pytest.raises(VersionError, match="node 3 is older"):
                 await stub.upgrade()
             with pytest.raises(VersionError, match="node 3 is older"):  # as older clients send it
-                await calls_of(stub).submit(calls_of(stub).group, Call(UPGRADE, 2, {}))
+                await calls_of(stub).caller.submit(calls_of(stub).group, Call(UPGRADE, 2, {}))
             assert await stub.upgrade(force=True) == 2
             await eventually(lambda: cluster.nodes[3].group().failure is not None)
 

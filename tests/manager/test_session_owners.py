@@ -51,7 +51,7 @@ async def test_another_client_cannot_read_use_or_close_a_session(autojump_clock,
                     await ask(node, name, encode_call(session, sequence, 5, NOTE))
             await ask(node, name, encode_close(session))
         with pytest.raises(SessionExpiredError):
-            await ask(node, "sensor", encode_call(calls_of(member)._session.id, 2, 0, NOTE))
+            await ask(node, "sensor", encode_call(calls_of(member).caller._session.id, 2, 0, NOTE))
         for forged in (with_owner("shop", encode_call(session, 2, 0, NOTE)), encode_level(2), b""):
             for name in ("sensor", None):
                 with pytest.raises(WireError):

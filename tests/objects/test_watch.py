@@ -179,4 +179,4 @@ async def test_a_client_does_not_overtake_its_own_watch(
         await store.put("a", 1)
         assert await watch.start() == 1
         assert await anext(watch) == (2, "a", 1)
-        assert not calls_of(store).prior_reads
+        assert not calls_of(store).caller.prior_reads

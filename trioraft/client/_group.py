@@ -535,8 +535,7 @@ class RemoteGroup:
         if key != self.key:  # the group was re-created, so cached indexes and versions are invalid
             self.key, self._seen, self._seen_before = key, 0, max(self._seen, self._seen_before)
             if self._stub is not None:
-                calls = calls_of(self._stub)
-                calls.forget_group()
+                calls_of(self._stub).caller.forget_group()
         self._check(info)
         self._is_bound = True
         self._members = info["members"]

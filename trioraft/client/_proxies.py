@@ -115,7 +115,7 @@ class Proxies:
                 for opened in self._opened.values():
                     for proxy, group in opened.values():
                         if not group.is_deleted:
-                            nursery.start_soon(calls_of(proxy).end_session)
+                            nursery.start_soon(calls_of(proxy).caller.end_session)
 
 
 def check_class(kind: Any) -> None:

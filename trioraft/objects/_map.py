@@ -503,7 +503,7 @@ async def _require_level(store: Map[Any], name: str) -> None:
     if calls.level < LEVEL:
         group = calls.check(name)
         group.loop_guard.check(name)
-        await calls.require_level(group, LEVEL, name)
+        await calls.caller.require_level(group, LEVEL, name)
 
 
 async def _write(

@@ -126,7 +126,7 @@ class Watch(Generic[V]):
         with suppress(RuntimeError):  # called outside the event loop
             calls.group.loop_guard.check()
             task = trio.lowlevel.spawn_system_task(self._ask_origin, asked := trio.Event())
-            self._asked = calls.prior_reads[task] = asked
+            self._asked = calls.caller.prior_reads[task] = asked
 
     async def _ask_origin(self, asked: trio.Event) -> None:
         """Read the map's version in the background, ahead of this object's later commands. After a
@@ -147,7 +147,7 @@ class Watch(Generic[V]):
             if self._after is None:
                 self._after = await self._map.version()
             self._has_begun = True
-        del calls.prior_reads[trio.lowlevel.current_task()]
+        del calls.caller.prior_reads[trio.lowlevel.current_task()]
         asked.set()
 
     async def _begin(self) -> None:

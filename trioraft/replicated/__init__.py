@@ -7,15 +7,15 @@ built on it.
 The path of a command, ``await counter.add(5)``:
 
 1. `Command` checks that the object is in a group and that the arguments match the signature.
-2. `Calls.propose` selects the method body for the version in use, and packs the arguments into a
-   `Call`.
-3. `Calls.submit` proposes the call through a session, which retries it and lets the group
+2. `ObjectCaller.propose` selects the method body for the version in use, and packs the arguments
+   into a `Call`.
+3. `ObjectCaller.submit` proposes the call through a session, which retries it and lets the group
    deduplicate it. `CallCodec` encodes the log entry.
 4. Once the entry is committed, `Replicated.apply` runs the body on every replica.
 5. The return value or exception is encoded as bytes.
 6. The leader's result goes back to the caller, where `open_answer` returns or raises it.
 
-A query writes no entry: `Calls.ask` reads from the group, and one replica runs the body in
+A query writes no entry: `ObjectCaller.ask` reads from the group, and one replica runs the body in
 `Replicated.query`.
 
 Invariants:
@@ -36,7 +36,8 @@ Modules:
 - `_checking`: the checks of a client's call before it is proposed.
 - `_bytecode`: finds out what the methods of a class may do.
 - `_methods`: `@command` and `@query`.
-- `_calls`: the path from a call to the group, and back.
+- `_caller`: the path from a call to the group, and back.
+- `_calls`: the library's state for one object, and running its method bodies.
 - `_results`: the encoding of return values and exceptions.
 - `values`: what arguments, results and attributes may be, and how they are copied and packed.
 - `_fields`: keeps a new field or enum member out of the log until an upgrade.

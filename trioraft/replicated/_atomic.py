@@ -16,7 +16,8 @@ from .._errors import (
 )
 from .._types import GroupId
 from ..sessions import LoopGuard
-from ._calls import Calls, ObjectGroup
+from ._caller import ObjectGroup
+from ._calls import Calls
 from ._methods import QUERY_STEP, Call, CallCodec, Command
 from ._results import is_unknown, open_answer, version_of
 from ._steps import Step
@@ -142,7 +143,7 @@ async def _locate(objects: list[Calls]) -> None:
         if calls is not coordinator:
             await _group_of(calls).locate(is_fresh=True)
         if calls.level < EXCHANGE_LEVEL:
-            await calls.require_level(_group_of(calls), EXCHANGE_LEVEL, "atomically")
+            await calls.caller.require_level(_group_of(calls), EXCHANGE_LEVEL, "atomically")
 
 
 class _Packed(NamedTuple):
@@ -159,7 +160,7 @@ async def _run(steps: Sequence[Step[Any]]) -> tuple[Any, ...]:
         plan = [(id, [each.call for each in packed]) for id, packed in groups.items()]
         parts = [*groups.values()]
         calls = parts[0][0].step._machine._trioraft
-        is_committed, answers = await transact(calls, _group_of(calls), plan)
+        is_committed, answers = await transact(calls.caller, _group_of(calls), plan)
         if is_committed:
             found = {
                 each.number: each.step._finish(_open(each, answer))
@@ -179,7 +180,7 @@ async def _pack(steps: Sequence[Step[Any]]) -> dict[GroupId, list[_Packed]]:
         calls, method = each._machine._trioraft, each._method
         group = _group_of(calls)
         if isinstance(method, Command):
-            call = await calls.pack_command(group, method, each._args, each._kwargs)
+            call = await calls.caller.pack_command(group, method, each._args, each._kwargs)
         else:
             call = Call(method.name, QUERY_STEP, method.body.pack(each._args, each._kwargs))
         groups.setdefault(group.id, []).append(_Packed(number, each, call))

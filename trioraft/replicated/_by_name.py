@@ -41,7 +41,7 @@ async def call_by_name(
     calls, declared = machine._trioraft, machine.declared_errors
     group = calls.check(method)
     request = {"method": method, "args": pack(list(args), "args"), "kwargs": pack(kwargs, "kwargs")}
-    answer = await calls.read(group, [PREPARE, request], "linearizable")
+    answer = await calls.caller.read(group, [PREPARE, request], "linearizable")
     if is_unknown(answer) and PREPARE.encode() in answer:
         raise VersionError(
             f"the leader of group {group.id} runs a release of trioraft that cannot call a method"
@@ -52,13 +52,13 @@ async def call_by_name(
         raise (TypeError if prepared["is_signature"] else WireError)(prepared["error"])
     name, arguments = prepared["name"], prepared["arguments"]
     if prepared["feature_level"] > calls.level:
-        await calls.require_level(group, prepared["feature_level"], method)
+        await calls.caller.require_level(group, prepared["feature_level"], method)
     if prepared["level"] is not None:
-        answer = await calls.read(group, [name, arguments], prepared["level"])
+        answer = await calls.caller.read(group, [name, arguments], prepared["level"])
     else:
         if prepared["fields"]:
-            await calls.check_fields(group, arguments, prepared["fields"], method)
-        answer = await calls.submit(group, Call(name, prepared["version"], arguments))
+            await calls.caller.check_fields(group, arguments, prepared["fields"], method)
+        answer = await calls.caller.submit(group, Call(name, prepared["version"], arguments))
     return open_answer(answer, declared, method, group.id)
 
 

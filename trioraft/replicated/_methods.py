@@ -310,8 +310,8 @@ class Method(Generic[P, R]):
         calls.check(self.name)
         self.body.check(args, kwargs)
         if isinstance(self, Command):
-            return calls.propose(self, args, kwargs)
-        return calls.ask(cast("Query[P, R]", self), args, kwargs)
+            return calls.caller.propose(self, args, kwargs)
+        return calls.caller.ask(cast("Query[P, R]", self), args, kwargs)
 
     def convert(
         self, _machine: Any, args: tuple[Any, ...], kwargs: dict[str, Any]

@@ -24,7 +24,8 @@ from .._types import GroupId, Index
 from ..group import Condition, LocalGroup, LocalQuestion, Pending, PrefixedView, refuse_generator
 from ._by_name import PREPARE, prepare
 from ._bytecode import exchange_users
-from ._calls import Calls, ObjectGroup, Running
+from ._caller import ObjectGroup
+from ._calls import Calls, Running
 from ._checking import EXCHANGE_LEVEL, PREFIX, records_fields
 from ._classes import check_class, check_stored, find_methods, is_of_library
 from ._context import CommandContext
@@ -263,7 +264,7 @@ class Replicated(StateMachine):
             if calls.level < TYPED_LEVEL:
                 await group.retry(group.read_barrier)
             if calls.level >= TYPED_LEVEL:  # below it, no fields are recorded yet
-                await calls.send_fields(group, own, extend=True)
+                await calls.caller.send_fields(group, own, extend=True)
         return version
 
     async def wait_change(self, after: Index) -> Index:

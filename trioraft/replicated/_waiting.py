@@ -15,7 +15,7 @@ from ..group import Condition, ReadLevel
 from ._results import is_waiting
 
 if TYPE_CHECKING:
-    from ._calls import ObjectGroup
+    from ._caller import ObjectGroup
 
 TOPICS_MAX: Final = 1000
 """The maximum number of topics that one query waits for."""

@@ -68,7 +68,7 @@ class Program:
 
     async def _hold(self, seconds: float) -> None:
         calls, arguments = self.second._trioraft, {"id": 1, "seconds": seconds}
-        submit = getattr(calls, "submit", None) or calls.carry_out  # its name in d51722c2
+        submit = getattr(calls, "carry_out", None) or calls.caller.submit  # the first in d51722c2
         await submit(calls.group, tr.replicated.Call("trioraft/hold", 1, arguments))
 
 

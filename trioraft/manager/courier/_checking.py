@@ -48,7 +48,7 @@ class Checker:
         method, calls = self._machine._trioraft_methods.get(call.name), calls_of(self._machine)
         try:
             if isinstance(method, Command) and has_typed(call.arguments):
-                await calls._admit(calls.check(call.name), call, method.body.name)
+                await calls.caller.admit(calls.check(call.name), call, method.body.name)
         except VersionError as error:
             return MessageFailure.of(error)
         try:

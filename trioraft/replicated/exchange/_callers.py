@@ -17,7 +17,7 @@ from .._methods import Call, CallCodec
 from .._results import Outcome, open_answer
 
 if TYPE_CHECKING:
-    from .._calls import Calls, ObjectGroup
+    from .._caller import ObjectCaller, ObjectGroup
 
 _KEYS: Final = random.SystemRandom()
 
@@ -26,7 +26,7 @@ _BUSY_PAUSE: Final = 0.05
 
 
 async def transact(
-    calls: Calls,
+    caller: ObjectCaller,
     group: ObjectGroup,
     plan: Sequence[tuple[GroupId, Sequence[Call]]],
     *,
@@ -43,18 +43,18 @@ async def transact(
     encoded = [[group_id, [*map(encode, steps)]] for group_id, steps in plan]
     begin = Call(f"{PREFIX}begin", 1, {"key": key, "plan": encoded, "is_atomic": is_atomic})
     try:
-        answer = await calls.submit(group, begin)
+        answer = await caller.submit(group, begin)
     except ResultError:  # the response was lost, and too large to cache
         outcome = None
     else:
         outcome = open_answer(answer, (), "atomically", group.id)
     if outcome is None:
-        outcome = await _collect(calls, group, key, "transaction" if is_atomic else "command")
+        outcome = await _collect(caller, group, key, "transaction" if is_atomic else "command")
     is_committed, answers = decode_value(outcome)
     return is_committed, answers
 
 
-async def _collect(calls: Calls, group: ObjectGroup, key: int, what: str) -> bytes:
+async def _collect(caller: ObjectCaller, group: ObjectGroup, key: int, what: str) -> bytes:
     """Wait for the outcome of a transaction that has begun.
 
     Raises:
@@ -63,7 +63,7 @@ async def _collect(calls: Calls, group: ObjectGroup, key: int, what: str) -> byt
     advice = f"the {what} may or may not take effect, as a whole: read the state before a retry"
     while True:
         try:
-            answer = await calls.wait(group, [f"{PREFIX}outcome", {"key": key}], "linearizable")
+            answer = await caller.wait(group, [f"{PREFIX}outcome", {"key": key}], "linearizable")
             outcome: bytes | None = open_answer(answer, (), "atomically", group.id)
         except BusyError:  # too many callers wait
             await trio.sleep(_BUSY_PAUSE)
@@ -77,16 +77,16 @@ async def _collect(calls: Calls, group: ObjectGroup, key: int, what: str) -> byt
         return outcome
 
 
-async def run_in_line(calls: Calls, group: ObjectGroup, call: Call) -> bytes:
+async def run_in_line(caller: ObjectCaller, group: ObjectGroup, call: Call) -> bytes:
     """Run a command behind the transactions that are in line, and return its encoded result."""
-    _, answers = await transact(calls, group, [(group.id, [call])], is_atomic=False)
+    _, answers = await transact(caller, group, [(group.id, [call])], is_atomic=False)
     return answers[0][0]
 
 
 async def read_after(
-    calls: Calls, group: ObjectGroup, question: list[Any], level: ReadLevel, first: Index
+    caller: ObjectCaller, group: ObjectGroup, question: list[Any], level: ReadLevel, first: Index
 ) -> Outcome:
     """Run a query once the lock with the given first index has ended."""
     name, arguments = question
     after = {"lock": first, "name": name, "arguments": arguments}
-    return await calls.wait(group, [f"{PREFIX}after", after], level)
+    return await caller.wait(group, [f"{PREFIX}after", after], level)

@@ -94,8 +94,8 @@ class Recorder:
 
     def _listen(self, machine: Replicated) -> None:
         """Record the calls made on an object, and their results."""
-        calls = calls_of(machine)
-        submit, read, wait = calls.submit, calls.read, calls.wait
+        caller = calls_of(machine).caller
+        submit, read, wait = caller.submit, caller.read, caller.wait
 
         async def command(group: Any, call: Call) -> bytes:
             if call.name == f"{PREFIX}begin" and call.arguments["is_atomic"]:
@@ -123,7 +123,7 @@ class Recorder:
                 return answer
             return self._note_outcome(group.id, question[1]["key"], answer)
 
-        vars(calls).update(submit=command, read=query, wait=wait_and_note)
+        vars(caller).update(submit=command, read=query, wait=wait_and_note)
 
     async def _note_call(
         self, group: Any, asked: RecordedCall, pending: Awaitable[Outcome]

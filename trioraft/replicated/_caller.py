@@ -1,0 +1,359 @@
+"""The caller's side of a replicated object: from a method call to the group, and back.
+
+`ObjectCaller` picks the body for the version in use, checks that all replicas can decode the call,
+and sends it to the `ObjectGroup`. Commands go through a session, so they are applied exactly once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+
+import trio
+
+from .._errors import (
+    CommandFailedError,
+    EntryTooLargeError,
+    FeatureLevelError,
+    QueryFailedError,
+    RaftError,
+    ResultError,
+    SessionExpiredError,
+    VersionError,
+    WireError,
+)
+from .._types import GroupId, Index, NodeId
+from ..group import ReadLevel
+from ..sessions import LoopGuard, Session
+from ._checking import EXCHANGE_LEVEL, needs_exchange
+from ._fields import EXTEND, FIELDS, FieldTable, covers, first_unused
+from ._methods import UPGRADE, Call, Command, Query, fields_in_code, has_typed
+from ._results import Outcome, is_unknown, is_waiting, lock_in, open_answer, version_of
+from ._waiting import Rounds
+from .exchange import read_after, run_in_line
+from .values import TYPED_LEVEL, pack
+
+if TYPE_CHECKING:
+    from ._calls import Calls
+    from ._replicated import Replicated
+
+R = TypeVar("R")
+
+
+class ObjectGroup(Protocol):
+    """What an object needs from its group, whether that is a local replica or a client's proxy."""
+
+    @property
+    def id(self) -> GroupId: ...
+
+    @property
+    def loop_guard(self) -> LoopGuard: ...
+
+    def begin_session(self) -> Session: ...
+
+    async def locate(self, *, is_fresh: bool) -> None:
+        """Learn the group's `id`. If `is_fresh`, ask a node even if the group is known."""
+
+    async def retry(self, attempt: Callable[[], Awaitable[R]]) -> R: ...
+
+    async def read(self, query: Any, *, level: ReadLevel) -> Any: ...
+
+    def query(self, question: list[Any], level: ReadLevel) -> Awaitable[Any]:
+        """Retry a `read` that is not ``stale`` until it succeeds."""
+
+    async def read_barrier(self) -> Index:
+        """See `RaftGroup.read_barrier`. Also refreshes the object's version and feature level."""
+
+    async def wait_applied(self, index: Index) -> Index: ...
+
+    async def wait(self, question: list[Any], level: ReadLevel) -> bytes | None:
+        """Run one round of a waiting query on one replica, and return its last encoded outcome.
+        Return None if that replica cannot serve it, for example because it has no leader.
+        """
+
+    async def code_versions(self) -> dict[NodeId, int | None]:
+        """Return the newest version that each member's code supports, or None if unknown."""
+
+    def time(self) -> float:
+        """Return the local wall-clock time, on the scale of `ApplyContext.time`."""
+
+    def log_failure(self, failure: CommandFailedError, error: Exception) -> None: ...
+
+
+_LEVEL_CHECKS: Final = 20
+_LEVEL_INTERVAL: Final = 0.05
+"""Seconds between two checks of a group's feature level."""
+
+_LOCKED_INTERVAL: Final = 0.05
+"""Seconds between two attempts of a command that cannot wait in the line of a locked object."""
+
+
+class ObjectCaller:
+    """Sends the commands and queries of one object, on a member or in a client."""
+
+    def __init__(self, calls: Calls, machine: Replicated) -> None:
+        """
+        Args:
+            calls: has the group's version, feature level and fields, as this process knows them.
+        """
+        self._calls, self._machine = calls, machine
+        self._session: Session | None = None
+        self._learned_fields: FieldTable = {}
+        """The table that the group last returned. A member's own replica may lag behind it."""
+        self._fields_lock: trio.Lock | None = None
+        self._rounds: Rounds | None = None
+        self.prior_reads: Final[dict[trio.lowlevel.Task, trio.Event]] = {}
+        """Background reads that later commands must not overtake, each with its completion."""
+
+    async def propose(
+        self, method: Command[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Any:
+        """Execute a command and return its result. `Replicated` lists the errors."""
+        group = self._calls.group or self._calls.check(method.name)
+        group.loop_guard.check(method.body.name)
+        # The common case avoids the cost of another coroutine.
+        is_ready = EXCHANGE_LEVEL <= self._calls.level >= method.feature_level
+        call = self._fit(method, args, kwargs) if is_ready else None
+        if call is None:
+            call = await self.pack_command(group, method, args, kwargs)
+        elif has_typed(call.arguments):
+            await self.admit(group, call, method.body.name)
+        answer = await self.submit(group, call)
+        while call.version < method.newest and is_unknown(answer):
+            # A migration overtook the call, so it did not run. Retry with the body now in use.
+            await group.retry(group.read_barrier)
+            newer = self._fit(method, args, kwargs)
+            if newer is None or newer.version == call.version:
+                break
+            call = newer
+            if has_typed(call.arguments):
+                await self.admit(group, call, method.body.name)
+            answer = await self.submit(group, call)
+        declared, body = self._machine.declared_errors, method.bodies[call.version]
+        try:
+            return open_answer(answer, declared, method.body.name, group.id, body)
+        except CommandFailedError as error:
+            await self._mention_upgrade(error, group)
+            raise
+
+    async def pack_command(
+        self,
+        group: ObjectGroup,
+        method: Command[..., Any],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+    ) -> Call:
+        """Return the call for the version in use, if all replicas can apply it.
+
+        Raises:
+            VersionError: the version, fields or feature level in use do not support the call.
+            WireError, ConfigError: see `Body.pack`.
+        """
+        if method.feature_level > self._calls.level:
+            await self.require_level(group, method.feature_level, method.body.name)
+        call = self._fit(method, args, kwargs)
+        if call is None:
+            # A replica that has just started may not know the version in use yet.
+            await group.retry(group.read_barrier)
+            call = self._fit(method, args, kwargs)
+        if call is None:
+            text = (
+                f"version {self._calls.version} is in use in group {group.id}, and"
+                f" {method.body.name}() with these arguments needs"
+            )
+            raise VersionError(
+                f"{text} version {method.newest}: call upgrade() when all nodes run this code."
+                " Nothing is in the log"
+            )
+        body = method.bodies[call.version]
+        if self._calls.level < EXCHANGE_LEVEL and needs_exchange(self._machine, body):
+            await self.require_level(group, EXCHANGE_LEVEL, body.name, " with timers or messages")
+        if has_typed(call.arguments):
+            await self.admit(group, call, method.body.name)
+        return call
+
+    async def admit(self, group: ObjectGroup, call: Call, name: str) -> None:
+        """Check that all replicas can decode a command with typed arguments."""
+        if self._calls.level < TYPED_LEVEL:
+            await self.require_level(group, TYPED_LEVEL, name, " with typed arguments")
+        await self.check_fields(group, call.arguments, fields_in_code(type(self._machine)), name)
+
+    async def check_fields(
+        self, group: ObjectGroup, arguments: dict[str, Any], own: FieldTable, name: str
+    ) -> None:
+        """Check that packed arguments have only fields and enum members that are in use.
+
+        Args:
+            own: those of the code that packed the arguments.
+
+        Raises:
+            VersionError: they have another.
+        """
+
+        def is_known_to_fit() -> bool:
+            return any(
+                own == table or (own.keys() <= table.keys() and not first_unused(arguments, table))
+                for table in (self._calls.fields, self._learned_fields)
+            )
+
+        if is_known_to_fit() and not (self._fields_lock and self._fields_lock.locked()):
+            return
+        self._fields_lock = self._fields_lock or trio.Lock()
+        async with self._fields_lock:  # concurrent first calls share one entry, and stay in order
+            if is_known_to_fit():
+                return
+            await self.send_fields(group, own, extend=False)
+        if (unused := first_unused(arguments, self._learned_fields)) is not None:
+            raise VersionError(
+                f"{name}(): {unused} is new, and not in use in group {group.id} yet: call upgrade()"
+                " when all nodes run this code. The call is not in the log"
+            )
+
+    async def send_fields(self, group: ObjectGroup, own: FieldTable, *, extend: bool) -> None:
+        """Let the group record the fields of this code, and learn its table."""
+        if extend and (covers(self._calls.fields, own) or covers(self._learned_fields, own)):
+            return
+        call = Call(UPGRADE, 1, {FIELDS: pack(own, "the fields"), EXTEND: extend})
+        while True:  # noqa: ASYNC913  # `submit` is a checkpoint
+            with suppress(ResultError):  # lost, and too large to cache; the entry is idempotent
+                answer = await self.submit(group, call)
+                break
+        self._learned_fields = open_answer(answer, (), "upgrade", group.id)
+
+    def forget_group(self) -> None:
+        """Drop what a client has learned about its group, because that was re-created."""
+        self._calls.version = self._calls.level = 0
+        self._learned_fields = {}
+
+    async def wait_level(self, group: ObjectGroup, level: int) -> bool:
+        """Return whether the group has reached a feature level. Waits briefly, because this caller
+        may lag, or a new leader may be about to raise the level.
+        """
+        for attempt in range(_LEVEL_CHECKS):
+            if self._calls.level >= level:
+                break
+            await trio.sleep(_LEVEL_INTERVAL if attempt else 0)
+            await group.retry(group.read_barrier)
+        return self._calls.level >= level
+
+    async def require_level(
+        self, group: ObjectGroup, level: int, name: str, detail: str = ""
+    ) -> None:
+        """Check that the group has the feature level that the method `name` needs.
+
+        Raises:
+            VersionError: the group stays below that level.
+        """
+        if await self.wait_level(group, level):
+            return
+        raise FeatureLevelError(
+            f"{name}(){detail} needs feature level {level}, and group {group.id} is at level"
+            f" {self._calls.level}, because a member has not connected to the leader yet or runs"
+            " an older trioraft. Start, upgrade or remove that member (see `trioraft members"
+            f" {group.id}`), and call again: the level then rises automatically. Nothing is in the"
+            " log"
+        )
+
+    async def _mention_upgrade(self, error: Exception, group: ObjectGroup) -> None:
+        """Add a hint to a method's error if the body may expect the state of a newer version."""
+        newest = self._machine._trioraft_newest
+        if self._calls.version < newest:  # this caller's view may be stale
+            with trio.move_on_after(_LEVEL_CHECKS * _LEVEL_INTERVAL), suppress(RaftError):
+                await group.read_barrier()
+        if 0 < self._calls.version < newest:
+            hint = (
+                f"group {group.id} is still at version {self._calls.version}, and this code is at"
+                f" version {newest}: if the method needs the newer state, call upgrade()"
+            )
+            error.args = (f"{error} ({hint})",)
+
+    async def submit(self, group: ObjectGroup, call: Call) -> bytes:
+        """Apply a command exactly once, and return its encoded result.
+
+        All commands of this object share one session. If it has expired, commands that are known
+        not to be in the log are retried in a new one.
+        """
+        if self.prior_reads and trio.lowlevel.current_task() not in self.prior_reads:
+            for ended in [*self.prior_reads.values()]:
+                await ended.wait()
+        while True:  # noqa: ASYNC913  # `propose` is a checkpoint
+            if self._session is None:
+                self._session = group.begin_session()
+            session = self._session
+            try:
+                answer: bytes = await session.propose(call)
+            except SessionExpiredError:
+                if self._session is session:
+                    self._session = None
+            else:
+                if not is_unknown(answer) or lock_in(answer) is None:
+                    return answer
+                try:
+                    return await run_in_line(self, group, call)
+                except EntryTooLargeError:  # it fits into an entry only by itself
+                    await trio.sleep(_LOCKED_INTERVAL)
+
+    async def end_session(self) -> None:
+        """Close this object's session, if it has one."""
+        if self._session is not None and self._session.id:
+            await self._session.aclose()
+
+    def _fit(
+        self, method: Command[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Call | None:
+        """Build the call for the version in use. Return None if that version lacks the command or
+        does not accept these arguments.
+        """
+        version = method.in_use(self._calls.version)
+        if version is None:
+            return None
+        try:
+            arguments = method.bodies[version].pack(args, kwargs)
+        except TypeError:
+            return None
+        except WireError:
+            if version == method.newest:
+                raise
+            method.body.pack(args, kwargs)  # raises, unless the newest body takes these types
+            return None
+        return tuple.__new__(Call, (method.name, version, arguments))
+
+    async def ask(
+        self, method: Query[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Any:
+        """Execute a query and return its result."""
+        group = self._calls.group or self._calls.check(method.name)
+        group.loop_guard.check(method.body.name)
+        arguments = method.body.pack(args, kwargs)
+        if method.feature_level > self._calls.level:
+            await self.require_level(group, method.feature_level, method.body.name)
+        if self._calls.level < TYPED_LEVEL and has_typed(arguments):
+            await self.require_level(group, TYPED_LEVEL, method.body.name, " with typed arguments")
+        try:
+            answer = await self.read(group, [method.name, arguments], method.level)
+        except QueryFailedError as error:
+            await self._mention_upgrade(error, group)
+            raise
+        declared, body = self._machine.declared_errors, method.body
+        if len(method.bodies) > 1:
+            body = method.bodies.get(version_of(answer), body)
+        return open_answer(answer, declared, method.body.name, group.id, body)
+
+    async def read(self, group: ObjectGroup, question: list[Any], level: ReadLevel) -> Outcome:
+        """Send a packed query, wait while it raises `NotYet`, and return its outcome."""
+        answer: Outcome
+        if level == "stale":
+            answer = (await group.read(question, level="stale")).value
+        else:
+            answer = await group.query(question, level)
+        if is_waiting(answer):
+            answer = await self.wait(group, question, level)
+        if is_unknown(answer) and (first := lock_in(answer)) is not None:
+            return await read_after(self, group, question, level, first)
+        return answer
+
+    def wait(self, group: ObjectGroup, question: list[Any], level: ReadLevel) -> Awaitable[bytes]:
+        """Park a packed query on a replica until it has an outcome, and return that."""
+        self._rounds = self._rounds or Rounds()
+        return self._rounds.run(group, question, level)
