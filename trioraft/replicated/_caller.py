@@ -107,10 +107,13 @@ class ObjectCaller:
         """Background reads that later commands must not overtake, each with its completion."""
 
     async def propose(
-        self, method: Command[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+        self,
+        group: ObjectGroup,
+        method: Command[..., Any],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
     ) -> Any:
         """Execute a command and return its result. `Replicated` lists the errors."""
-        group = self._calls.group or self._calls.check(method.name)
         group.loop_guard.check(method.body.name)
         # The common case avoids the cost of another coroutine.
         is_ready = EXCHANGE_LEVEL <= self._calls.level >= method.feature_level
@@ -320,10 +323,13 @@ class ObjectCaller:
         return tuple.__new__(Call, (method.name, version, arguments))
 
     async def ask(
-        self, method: Query[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+        self,
+        group: ObjectGroup,
+        method: Query[..., Any],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
     ) -> Any:
         """Execute a query and return its result."""
-        group = self._calls.group or self._calls.check(method.name)
         group.loop_guard.check(method.body.name)
         arguments = method.body.pack(args, kwargs)
         if method.feature_level > self._calls.level:

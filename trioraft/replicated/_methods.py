@@ -307,11 +307,11 @@ class Method(Generic[P, R]):
         # NB: deliberately not `async`. A call from inside a method body is never awaited, so these
         # checks would not run.
         calls = machine._trioraft
-        calls.check(self.name)
+        group = calls.check(self.name)
         self.body.check(args, kwargs)
         if isinstance(self, Command):
-            return calls.caller.propose(self, args, kwargs)
-        return calls.caller.ask(cast("Query[P, R]", self), args, kwargs)
+            return calls.caller.propose(group, self, args, kwargs)
+        return calls.caller.ask(group, cast("Query[P, R]", self), args, kwargs)
 
     def convert(
         self, _machine: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
