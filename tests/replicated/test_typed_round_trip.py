@@ -138,7 +138,7 @@ async def open_restored(kind: Any, values: list[Any], folder: Path) -> Any:
         with trio.fail_after(30):
             for replica in replicas:
                 group = replica._trioraft.group
-                await group.insist(group.read_barrier)
+                await group.retry(group.read_barrier)
             restored = digest_of(replicas, values, 4)
             await put_all(replicas[0], values)
     return restored
