@@ -24,7 +24,6 @@ from .._errors import (
     WireError,
 )
 from .._types import GroupId, Index, NodeId
-from ..group import ReadLevel
 from ..sessions import LoopGuard, Session
 from ._checking import EXCHANGE_LEVEL, needs_exchange
 from ._fields import EXTEND, FIELDS, FieldTable, covers, first_unused
@@ -35,6 +34,7 @@ from .exchange import read_after, run_in_line
 from .values import TYPED_LEVEL, pack
 
 if TYPE_CHECKING:
+    from ..group import ReadLevel
     from ._calls import Calls
     from ._replicated import Replicated
 

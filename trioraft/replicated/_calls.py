@@ -14,7 +14,6 @@ from .. import _features
 from .._errors import VersionError
 from .._machine import ApplyContext
 from .._types import Index
-from ..group import Parking
 from ._caller import ObjectCaller, ObjectGroup
 from ._checking import check_exchange
 from ._fields import FieldTable
@@ -35,6 +34,7 @@ from .exchange import Exchange
 from .values import TYPED_LEVEL, MismatchError, limits_at
 
 if TYPE_CHECKING:
+    from ..group import Parking
     from ._replicated import Replicated
 
 

@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from .._errors import BusyError, ConfigError, RaftError, check_seconds, repr_of
-from ..group import Condition, ReadLevel
+from ..group import Condition
 from ._results import is_waiting
 
 if TYPE_CHECKING:
+    from ..group import ReadLevel
     from ._caller import ObjectGroup
 
 TOPICS_MAX: Final = 1000

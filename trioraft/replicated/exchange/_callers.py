@@ -10,13 +10,13 @@ import trio
 
 from ..._errors import BusyError, OutcomeUnknownError, RaftError, ResultError
 from ..._types import GroupId, Index
-from ...group import ReadLevel
 from ...wire import decode_value
 from .._checking import PREFIX
 from .._methods import Call, CallCodec
 from .._results import Outcome, open_answer
 
 if TYPE_CHECKING:
+    from ...group import ReadLevel
     from .._caller import ObjectCaller, ObjectGroup
 
 _KEYS: Final = random.SystemRandom()
