@@ -28,6 +28,7 @@ from trioraft import (
 )
 
 from .cluster import Cluster, Journal, SimNode, eventually, running_cluster
+from .test_lost_responses import resend_no_responses
 
 E = 1.0
 """The election timeout."""
@@ -350,8 +351,9 @@ class TestSessions:
                 assert await cluster.settle() == list(range(1, 10))
 
     async def test_a_possibly_applied_call_is_not_retried_in_a_new_session(
-        self, autojump_clock: trio.testing.MockClock
+        self, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
     ) -> None:
+        resend_no_responses(monkeypatch)
         async with running_tallies(group_config=GroupConfig(sessions_max=1)) as cluster:
             with trio.fail_after(120):
                 leader, (node, third) = await leader_and_others(cluster)
@@ -427,8 +429,9 @@ class TestAnswers:
 
 
 async def test_a_replica_gets_a_snapshot_while_its_caller_waits(
-    thread_clock: trio.testing.MockClock,
+    thread_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    resend_no_responses(monkeypatch)
     async with running_tallies(
         group_config=GroupConfig(snapshot_entries=20, keep_entries=2)
     ) as cluster:

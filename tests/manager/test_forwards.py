@@ -11,6 +11,7 @@ import pytest
 import trioraft
 from trioraft import StateMachine
 from trioraft._errors import TEXT_MAX
+from trioraft._types import GroupKey
 from trioraft.manager._forwards import WINDOW, Forwards, RemoteToken, SeenRequests
 from trioraft.wire import Forward, ForwardOutcome, ForwardReply, RequestKind
 
@@ -20,6 +21,7 @@ class Refusing(StateMachine):
 
 
 class FakeGroup:
+    key = GroupKey(1)
     machine = Refusing()
     outcomes = SimpleNamespace(unknown=trioraft.OutcomeUnknownError)
 
@@ -47,7 +49,7 @@ def asked(
 
 
 def make(**limits: int) -> Forwards:
-    return Forwards(3, pending_max=limits.get("pending_max", 10), timeout=1000)
+    return Forwards(3, pending_max=limits.get("pending_max", 10), timeout=1000, grace=10)
 
 
 def test_the_result_reaches_the_caller() -> None:
@@ -205,6 +207,35 @@ def test_a_lost_connection_leaves_outcomes_unknown() -> None:
     asked(forwards, caller)
     forwards.lost(2)
     assert isinstance(caller.error, trioraft.OutcomeUnknownError)
+
+
+def test_a_suspicion_limits_only_the_requests_before_it() -> None:
+    forwards, before, after = make(), Caller(), Caller()
+    asked(forwards, before)
+    forwards.suspect(2, 5)
+    asked(forwards, after)
+    forwards.expire(14)
+    assert before.error is None
+    forwards.expire(15)
+    assert isinstance(before.error, trioraft.OutcomeUnknownError)
+    assert after.error is None
+
+
+def test_only_reads_are_renumbered_and_a_running_query_is_cancelled() -> None:
+    forwards, reader, cancels = make(), Caller(), list[Forward]()
+    asked(forwards, Caller(), kind=RequestKind.SESSION)
+    first = asked(forwards, reader, kind=RequestKind.QUERY)
+    forwards.cancel_later(2, first, cancels.append)
+    forwards.suspect(2, 0)
+    [(_, second)] = forwards.renumber_reads(2)
+    assert isinstance(second, Forward)
+    assert (second.kind, second.payload) == (first.kind, first.payload)
+    forwards.answer(2, ForwardReply(3, first.number, ForwardOutcome.RESULT, b"\x01"))
+    forwards.expire(10)
+    assert (reader.result, reader.error) == (None, None)
+    forwards.expire(1000)
+    cancelled = [int.from_bytes(each.payload[1:], "little") for each in cancels]
+    assert cancelled == [first.number, second.number]
 
 
 def test_pending_requests_expire_oldest_first() -> None:

@@ -67,7 +67,7 @@ from ._pending import (
 )
 from ._problems import Trouble as Trouble, find_warnings as find_warnings
 from ._queries import LocalQuestion as LocalQuestion
-from ._requests import ReadLevel as ReadLevel, StaleRead as StaleRead
+from ._requests import READS as READS, ReadLevel as ReadLevel, StaleRead as StaleRead
 from ._scheduler import GroupScheduler as GroupScheduler
 from ._startup import check_limit as check_limit
 from ._state_check import SIZE_CLASSES as SIZE_CLASSES, StateCheck as StateCheck

@@ -3,7 +3,7 @@
 A request is a kind and a byte string even when it is local, so the leader treats local and
 forwarded requests alike.
 
-- A request is sent once. It is resent only if it certainly was not logged.
+- A request is resent only if it certainly was not logged, or if it is a read that was lost.
 - While no leader is reachable, callers wait for the duration of a normal election.
 - A full queue, a rejected membership change or transfer, and a stopped replica are reported only
   after a heartbeat interval, so that a caller's tight retry loop cannot monopolize the event loop.
@@ -27,6 +27,7 @@ from .._errors import (
     ProposalDroppedError,
     ReplicaDiffersError,
     TransferRefusedError,
+    TransportError,
     WireError,
     checked_node,
     repr_of,
@@ -62,6 +63,9 @@ COMMAND: Final = RequestKind.COMMAND
 _QUERY: Final = RequestKind.QUERY
 _READ_INDEX: Final = RequestKind.READ_INDEX
 _ENTRY_KINDS: Final = {COMMAND: EntryKind.COMMAND, RequestKind.SESSION: EntryKind.SESSION}
+
+READS: Final = frozenset({_QUERY, _READ_INDEX, RequestKind.CODE_VERSION})
+"""The requests that have no side effects, and may therefore be repeated."""
 
 LEADER_WAIT_TIMEOUTS: Final = 2
 """How long a request waits for a leader, in election timeouts."""
@@ -126,6 +130,10 @@ class Requests:
             except NotLeaderError as error:
                 leadership.refute(asked)
                 refusal = str(error)
+            except OutcomeUnknownError as error:
+                is_lost_read = kind in READS and isinstance(error.__cause__, TransportError)
+                if not is_lost_read or trio.current_time() >= begun + self._host.forward_timeout:
+                    raise
             except (BusyError, ChangeRefusedError, TransferRefusedError, GroupStoppedError):
                 await pause(self._host)
                 raise

@@ -22,11 +22,12 @@ nearly idle node bypasses both channels (`_load`).
 
 **Forwarded requests.** A follower numbers a caller's request (`Forwards.add`) and sends it to the
 leader's node. The router there submits it with a `RemoteToken`, which sends the result back.
+`Responses` resends it if the transport reports a loss.
 
 **Invariants:**
 
 1. A message never creates a group. It can only open one that is on this node's disk.
-2. A request is forwarded at most once. If the response may be lost, its outcome is unknown.
+2. Only a read is forwarded more than once. If another request is lost, its outcome is unknown.
 3. A peer's Raft messages are accepted only once its store id is durable here, so that a node with a
    wiped disk cannot act as its former self.
 4. No heartbeat or tick loops over all groups. An idle group has no task, timer or messages, and an
@@ -42,7 +43,7 @@ leader's node. The router there submits it with a `RemoteToken`, which sends the
   restart), `_draining` (before a deletion), `_balance` (bulk leadership transfers),
   `_lease_promise`, `_versions` (application code versions).
 - Traffic: `_node` (the node as its groups see it), `_router` (incoming), `_dispatcher` (outgoing),
-  `_forwards`, `_snapshot_traffic`, `_calling` (calls to groups on any node).
+  `_forwards`, `_responses`, `_snapshot_traffic`, `_calling` (calls to groups on any node).
 - Peers and time: `_peers` (node heartbeats and liveness), `_address_book`, `_certificates`,
   `_clock`, `_ticker`. Adding nodes: `_joiner` (the new node), `_join_requests` (the members).
 - `service/`: the methods that clients call. `admin/`: status reports and health checks.

@@ -1,6 +1,8 @@
 """Forwards requests from a follower's node to the leader's node.
 
-- A request is sent once. If its response may have been lost, the outcome is unknown.
+- A request other than a read is sent once. If it may have been lost, the outcome is unknown.
+- The responding node resends lost responses (`_responses`). Earlier releases do not, and a
+  reconnection is the only sign of such a loss, so it puts the pending requests under suspicion.
 - Requests are numbered per peer and incarnation, and the receiver drops duplicates.
 - Every accepted request gets a response. If the result cannot be serialized, the outcome is
   reported as unknown rather than dropped, because the request may have been applied.
@@ -13,8 +15,10 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable
 from functools import partial
+from itertools import takewhile
 from typing import Any, Final
 
 import attrs
@@ -33,15 +37,24 @@ from .._errors import (
     ResultError,
     SessionExpiredError,
     TransferRefusedError,
+    TransportError,
     WireError,
     text_of,
     truncate_text,
 )
 from .._types import Index, NodeId, Term
-from ..group import Driver
+from ..group import READS, Driver
 from ..observe import Announcer
 from ..sessions import Token, describe_error, rebuild_error
-from ..wire import Forward, ForwardOutcome, ForwardReply, RequestKind, decode_value, encode_value
+from ..wire import (
+    Envelope,
+    Forward,
+    ForwardOutcome,
+    ForwardReply,
+    RequestKind,
+    decode_value,
+    encode_value,
+)
 
 _FOR_MACHINES: Final = frozenset({RequestKind.COMMAND, RequestKind.SESSION, RequestKind.QUERY})
 """Requests that the state machine handles, and that may therefore raise its declared errors."""
@@ -53,6 +66,8 @@ _ADVICE: Final = {
 }
 """Advice to the caller after a lost response, for requests other than proposals."""
 
+
+_QUERY: Final = RequestKind.QUERY  # looking up an enum member is slow
 
 _CANCEL: Final = b"\xff"
 """Prefix of a query that cancels the request whose number follows. It is invalid CBOR, so older
@@ -197,20 +212,31 @@ class _Pending:
     kind: RequestKind
     token: Token
     expires: float
+    number: int
+    payload: bytes
+    """Kept only for a query, which may be sent again."""
     cancel: Callable[[], None] | None = None
 
 
 class Forwards:
     """Tracks the forwarded requests that await a response, per peer."""
 
-    def __init__(self, incarnation: int, *, pending_max: int, timeout: float) -> None:
+    def __init__(self, incarnation: int, *, pending_max: int, timeout: float, grace: float) -> None:
+        """
+        Args:
+            grace: how many more seconds a request under suspicion waits for its response.
+        """
         self._incarnation = incarnation
         self._pending_max = pending_max
-        self._timeout = timeout
+        self._timeout, self._grace = timeout, grace
         self._numbers: dict[NodeId, int] = {}
         self._pending: dict[NodeId, dict[int, _Pending]] = {}
         self._served: dict[tuple[NodeId, int, int], RemoteToken] = {}
         """Peers' queries in progress, by peer, incarnation and request number."""
+        self.suspects: Final[set[NodeId]] = set()
+        """The peers for which a call of `renumber_reads` is due."""
+        self._graces: dict[NodeId, deque[tuple[float, int]]] = {}
+        """For each peer, when the requests up to a number count as lost, earliest first."""
 
     def add(
         self,
@@ -233,7 +259,9 @@ class Forwards:
             )
             return None
         number = self._numbers[peer] = self._numbers.get(peer, 0) + 1
-        waiting[number] = _Pending(group, kind, token, min(token.begun, now) + self._timeout)
+        expires = min(token.begun, now) + self._timeout
+        query = payload if kind is _QUERY else b""
+        waiting[number] = _Pending(group, kind, token, expires, number, query)
         return Forward(self._incarnation, number, payload, kind)
 
     def cancel_later(self, peer: NodeId, query: Forward, send: Callable[[Forward], None]) -> None:
@@ -242,12 +270,12 @@ class Forwards:
 
         def cancel() -> None:
             number = self._numbers[peer] = self._numbers[peer] + 1
-            payload = _CANCEL + query.number.to_bytes(8, "little")
+            payload = _CANCEL + pending.number.to_bytes(8, "little")
             send(Forward(self._incarnation, number, payload, RequestKind.QUERY))
 
         def leave() -> None:
-            if self._pending.get(peer, {}).pop(query.number, None) is not None:
-                self._give_up(query.number, pending, "the query was cancelled")
+            if self._pending.get(peer, {}).pop(pending.number, None) is not None:
+                self._give_up(pending, "the query was cancelled")
 
         pending.cancel = cancel
         if hasattr(pending.token, "on_leave"):
@@ -277,13 +305,39 @@ class Forwards:
         try:
             outcome = decode_outcome(pending.group, pending.kind, reply)
         except Exception:  # noqa: BLE001  # a peer's bytes or a user's exception class may raise anything: only this answer is lost
-            outcome = self._unknown(
-                reply.number, pending, f"the response of node {peer} could not be decoded"
-            )
+            outcome = self._unknown(pending, f"the response of node {peer} could not be decoded")
         if isinstance(outcome, Result):
             pending.token.succeed(outcome.value)
         else:
             pending.token.fail(outcome)
+
+    def suspect(self, peer: NodeId, now: float) -> None:
+        """Note that requests to `peer`, or their responses, may have been lost.
+
+        Usually nothing was, or the peer is about to resend it. So requests that are not safe to
+        repeat do not fail until the grace period ends.
+        """
+        self.suspects.add(peer)
+        if self._pending.get(peer):
+            graces = self._graces.setdefault(peer, deque())
+            if not graces or graces[-1][1] != self._numbers[peer]:
+                graces.append((now + self._grace, self._numbers[peer]))
+
+    def renumber_reads(self, peer: NodeId) -> list[Envelope]:
+        """Return the pending reads of a suspect peer as new requests, for the caller to send. Under
+        their old numbers, the peer would drop them as duplicates.
+        """
+        self.suspects.discard(peer)
+        waiting, requests = self._pending.get(peer, {}), []
+        for pending in [each for each in waiting.values() if each.kind in READS]:
+            del waiting[pending.number]
+            if pending.cancel is not None:
+                pending.cancel()
+            pending.number = self._numbers[peer] = self._numbers[peer] + 1
+            waiting[pending.number] = pending
+            request = Forward(self._incarnation, pending.number, pending.payload, pending.kind)
+            requests.append(Envelope(pending.group.key, request))
+        return requests
 
     def lost(self, peer: NodeId) -> None:
         """Fail the requests to `peer` with an unknown outcome, after a loss of messages."""
@@ -308,39 +362,54 @@ class Forwards:
     def close(self) -> None:
         """Fail all pending requests, because this node is stopping."""
         for peer in list(self._pending):
-            for pending in self._pending[peer].values():
+            reason = f"this node stopped while the request to node {peer} was in flight"
+            for pending in self._pending.pop(peer).values():
                 pending.cancel = None  # cannot send now; the peer will see us go down
-            self._abandon(peer, f"this node stopped while the request to node {peer} was in flight")
+                self._give_up(pending, reason)
 
     def _abandon(self, peer: NodeId, reason: str) -> None:
-        for number, pending in self._pending.pop(peer, {}).items():
-            self._give_up(number, pending, reason)
+        cause = TransportError("lost", peer, reason)
+        for pending in self._pending.pop(peer, {}).values():
+            self._give_up(pending, reason, cause)
 
-    def _give_up(self, number: int, pending: _Pending, reason: str) -> None:
-        pending.token.fail(self._unknown(number, pending, reason))
+    def _give_up(self, pending: _Pending, reason: str, cause: TransportError | None = None) -> None:
+        """Fail a request. A `cause` tells `Requests.ask` that another attempt may succeed."""
+        error = self._unknown(pending, reason)
+        error.__cause__ = cause
+        pending.token.fail(error)
         if pending.cancel is not None:
             pending.cancel()
 
     def expire(self, now: float) -> None:
-        """Fail the requests that have timed out. They are stored roughly oldest first, so this is
-        cheap when none has expired.
+        """Fail the requests that have timed out, or whose grace period has ended. They are stored
+        roughly oldest first, so this is cheap when none has expired.
         """
+        for peer, graces in self._graces.items():
+            while graces and graces[0][0] <= now:
+                self._end_grace(peer, graces.popleft()[1])
         for peer, waiting in self._pending.items():
             while waiting:
                 number = next(iter(waiting))
                 if waiting[number].expires > now:
                     break
                 reason = f"node {peer} did not respond within {self._timeout:g} s"
-                self._give_up(number, waiting.pop(number), reason)
+                self._give_up(waiting.pop(number), reason)
 
-    def _unknown(self, number: int, pending: _Pending, reason: str) -> OutcomeUnknownError:
+    def _end_grace(self, peer: NodeId, last: int) -> None:
+        waiting = self._pending.get(peer, {})
+        reason = f"a connection with node {peer} was interrupted, and no response has arrived since"
+        for number in [*takewhile(lambda number: number <= last, waiting)]:
+            if (pending := waiting.pop(number, None)) is not None:
+                self._give_up(pending, reason, TransportError("lost", peer, reason))
+
+    def _unknown(self, pending: _Pending, reason: str) -> OutcomeUnknownError:
         return unknown_outcome(
-            pending.group, pending.kind, reason, request_id=(self._incarnation, number)
+            pending.group, pending.kind, reason, request_id=(self._incarnation, pending.number)
         )
 
 
 WINDOW: Final = 4096
-"""How many recent request numbers are tracked per peer. Older numbers count as duplicates."""
+"""How many recent request numbers are tracked per peer. An older one may be a duplicate."""
 
 
 class SeenRequests:
@@ -368,6 +437,12 @@ class SeenRequests:
             return False
         self._bits |= 1 << age
         return True
+
+    def is_too_old(self, number: int) -> bool:
+        """Return whether it is unknown if `number` was seen. Groups share a connection round-robin,
+        so a request can overtake thousands of another group.
+        """
+        return self._newest - number >= WINDOW
 
 
 class RemoteToken:

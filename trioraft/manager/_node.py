@@ -43,7 +43,8 @@ from ._forwards import Forwards
 from ._lease_promise import LeasePromise
 from ._load import LoadGauge
 from ._peers import Peers
-from ._router import REFUSALS, reaches
+from ._responses import reaches
+from ._router import REFUSALS
 from ._snapshot_traffic import NodeSnapshotTraffic
 from ._ticker import DeadlineQueue, LoopWatch
 from ._versions import CodeVersions

@@ -103,6 +103,7 @@ class NodeRuntime:
             given.record.incarnation,
             pending_max=config.forwards_max,
             timeout=config.forward_timeout,
+            grace=config.election_timeout,
         )
         self._watch = LoopWatch(self._timing.election_timeout, given.announcer)
         self._peers = Peers(

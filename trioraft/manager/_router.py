@@ -5,7 +5,7 @@
   inbox.
 - A message never creates a group. If that incarnation of the group is not on disk, the message is
   counted and dropped. A stored group that is not running yet is started.
-- Until a peer's store id is durable, only its messages that belong to no group are accepted.
+- Until a peer's store id is durable, none of its messages reaches a group.
 """
 
 from __future__ import annotations
@@ -15,12 +15,14 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from time import perf_counter
 from typing import Final
 
 import trio
 
 from .._errors import (
+    BusyError,
     GroupNotFoundError,
     WireError,
 )
@@ -29,10 +31,10 @@ from ..core import (
     DELIVERY,
     Unreachable,
 )
-from ..group import Driver, GroupScheduler
+from ..group import READS, Driver, GroupScheduler
 from ..observe import PeerRefused, ReplicaMismatch
 from ..replicated import Replicated, newest_version
-from ..transport import Identity, MultiplexedTransport
+from ..transport import Identity
 from ..wire import (
     ClassVersion,
     Comparison,
@@ -53,12 +55,12 @@ from ..wire import (
 from ._address_book import AddressBook, KnownStores
 from ._clock import NodeClock
 from ._config import NodeContext
-from ._dispatcher import LANES
-from ._forwards import Forwards, RemoteToken, SeenRequests, unknown_reply
+from ._forwards import Forwards, RemoteToken, SeenRequests, reply_with_error, unknown_reply
 from ._hosting import Hosting, PendingHeartbeatLines
 from ._joiner import Joiner
 from ._load import LoadGauge
 from ._peers import Peers, line_as_message
+from ._responses import Responses
 from ._snapshot_traffic import NodeSnapshotTraffic
 from ._versions import CodeVersions
 from .admin._census import Census
@@ -81,14 +83,6 @@ REFUSALS: Final = frozenset(
     }
 )
 """Reason codes of connection failures that need an operator."""
-
-
-def reaches(transport: MultiplexedTransport, peer: NodeId) -> bool:
-    """Return whether the append connection to `peer` is open, even if its queue is full."""
-    if transport.has_room(peer):
-        return True
-    statistics = transport.statistics().peers.get(peer)
-    return statistics is not None and statistics.connected_lanes >= LANES
 
 
 class Router:
@@ -126,6 +120,8 @@ class Router:
         self._now, self._scheduler = clock.now, scheduler
         self._snapshot_traffic, self._versions = snapshot_traffic, versions
         self._seen: dict[NodeId, SeenRequests] = {}
+        self._responses: dict[NodeId, Responses] = {}
+        self._forward_timeout: Final = given.config.forward_timeout
         self._tracing = given.tracing
         self._load, self._census = load, census
         self._parents: dict[NodeId, TraceParent] = {}  # for each peer's next request
@@ -170,6 +166,9 @@ class Router:
         self._transport.retry_now(peer)
         self._book.greet(peer)
         self._versions.greet(peer)
+        self._forwards.suspect(peer, trio.current_time())
+        if (responses := self._responses.get(peer)) is not None:
+            responses.flush()
         for group_id in self._peers.watchers(peer):
             group = self._groups.get(group_id)
             if group is not None:
@@ -179,10 +178,14 @@ class Router:
         return self._peers.is_watched(peer) or self._has_group_with(peer)
 
     def unreachable(self, peer: NodeId) -> None:
-        # NB: the loss may be on the control connection, for example just after a start. That does
-        # not affect forwarded requests, which use the append connection.
-        if not self._transport.has_room(peer):
+        # NB: with capacity on the append connection, the loss was probably on the control
+        # connection, which carries no requests. But the queue may also have drained since.
+        if self._transport.has_room(peer):
+            self._forwards.suspect(peer, trio.current_time())
+        else:
             self._forwards.lost(peer)
+        if (responses := self._responses.get(peer)) is not None:
+            responses.lost()
         for group_id in self._peers.watchers(peer):
             group = self._groups.get(group_id)
             if group is not None:
@@ -194,6 +197,10 @@ class Router:
         """
         await self._stores.forget(node_id)
         self._seen.pop(node_id, None)
+        # NB: a new store numbers its incarnations and requests from 1 again, and would mistake an
+        # old response for its own.
+        if (responses := self._responses.pop(node_id, None)) is not None:
+            responses.close()
         self._forwards.lost(node_id)
         if node_id not in self._peers:
             return  # the node itself was forgotten
@@ -275,16 +282,34 @@ class Router:
         self._announcer.announce_rarely(ReplicaMismatch(key.group_id, peer, text))
 
     def _route_unverified(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
-        """Accept only addresses, class versions and replica faults from a peer whose store id is
-        not durable yet. No group depends on them, and they are sent on first contact.
+        """Handle the messages of a peer whose store id is not durable yet.
+
+        Addresses, class versions and replica faults are accepted: no group depends on them, and
+        they are sent on first contact. Requests get an error, so that their callers do not wait.
         """
-        for _, message in envelopes:
+        for key, message in envelopes:
             if isinstance(message, NodeAddress):
                 self._book.hear(peer, message)
             elif isinstance(message, ClassVersion):
                 self._versions.hear(peer, message)
             elif isinstance(message, ReplicaFaults):
                 self._census.hear(peer, message)
+            elif isinstance(message, ForwardReply):
+                self._forwards.answer(peer, message)
+            elif isinstance(message, Forward):
+                self._reject_unverified(peer, key, message)
+
+    def _reject_unverified(self, peer: NodeId, key: GroupKey, request: Forward) -> None:
+        # NB: the number is not recorded, because the request may come from a forgotten store. So a
+        # duplicate could still be executed, and only a read can be rejected for certain.
+        text = f"node {self._node_id} has not stored the store id of node {peer} yet"
+        reply = (
+            reply_with_error(request, BusyError(f"{text}: retry later"), ())
+            if request.kind in READS
+            else unknown_reply(request, text)
+        )
+        self._counters.messages_out += 1
+        self._transport.send_vote(peer, (Envelope(key, reply),))
 
     def pulse(self, peer: NodeId, pulse: Pulse) -> None:
         if peer not in self._stores.known:
@@ -296,6 +321,16 @@ class Router:
                     self._put_line(peer, line, now if perf_counter() < end else None)
                 else:
                     self.waking.put(peer, line)
+            if (responses := self._responses.get(peer)) is not None:
+                responses.flush()
+            # NB: reads are not resent in `connected`, which may run before the peer has finished
+            # the handshake. A heartbeat proves that it can respond.
+            if (
+                peer in self._forwards.suspects
+                and self._transport.has_room(peer)
+                and (reads := self._forwards.renumber_reads(peer))
+            ):
+                self._transport.send_append_entries(peer, reads)
 
     def _put_line(self, peer: NodeId, line: PulseLine, now: Millis | None = None) -> None:
         """Pass a line of a node heartbeat to its group.
@@ -342,27 +377,21 @@ class Router:
         seen = self._seen.get(peer)
         if seen is None or seen.incarnation < request.incarnation:
             seen = self._seen[peer] = SeenRequests(request.incarnation)
-        if seen.incarnation != request.incarnation or not seen.is_news(request.number):
-            self._counters.messages_duplicate += 1
-            return
-
-        def reply(answer: ForwardReply) -> None:
-            # NB: after `forget_store`, a new store numbers its incarnations and requests from 1
-            # again, and would mistake an old response for its own.
-            if self._seen.get(peer) is not seen:
-                return
-            self._counters.messages_out += 1
-            if len(answer.body) > self._transport.payload_bytes_max:
-                answer = unknown_reply(answer, "the result is too large for a frame")
-            # NB: a peer that has just started may send requests before our append connection to it
-            # is open.
-            send = (
-                self._transport.send_append_entries
-                if reaches(self._transport, peer)
-                else self._transport.send_vote
+            if peer in self._responses:
+                self._responses[peer].close()
+            self._responses[peer] = Responses(
+                self._transport, peer, self._forward_timeout, self._counters
             )
-            send(peer, (Envelope(key, answer),))
-
+        now = trio.current_time()
+        reply = partial(self._responses[peer].send, key, now)
+        if seen.incarnation != request.incarnation or not seen.is_news(request.number):
+            if seen.incarnation != request.incarnation or not seen.is_too_old(request.number):
+                self._counters.messages_duplicate += 1
+                return
+            if request.kind not in READS:
+                text = f"node {self._node_id} got the request too late to rule out a duplicate"
+                reply(unknown_reply(request, text))
+                return
         stopped = self._opened.get(key.group_id) if group is None else None
         if stopped is not None and stopped.key == key and stopped.failure is not None:
             RemoteToken(request, reply, ()).fail(stopped.stopped_error())
@@ -375,9 +404,7 @@ class Router:
             version = newest_version(kind) if issubclass(kind, Replicated) else None
             RemoteToken(request, reply, ()).succeed(version)
         else:
-            token = RemoteToken(
-                request, reply, group.machine.declared_errors, trio.current_time(), self._announcer
-            )
+            token = RemoteToken(request, reply, group.machine.declared_errors, now, self._announcer)
             if (
                 request.kind is RequestKind.QUERY
                 and group.machine.blocking

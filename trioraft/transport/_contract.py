@@ -79,7 +79,10 @@ class Receiver(Protocol):
         """
 
     def connected(self, peer: NodeId) -> None:
-        """Note that a control or append connection with `peer` has opened, in either direction."""
+        """Note that a control or append connection with `peer` has opened, in either direction.
+
+        The node then recovers the responses that were lost while it was down.
+        """
 
     def is_needed(self, peer: NodeId) -> bool:
         """Return whether `peer` is a member of any local group. If not, redial it only rarely."""
@@ -334,7 +337,8 @@ class MultiplexedTransport(ABC):
     @abstractmethod
     def has_room(self, peer: NodeId) -> bool:
         """Return False while the append connection to `peer` is down or its queue is full. The node
-        then rejects requests that it would forward with `BusyError`.
+        then rejects requests that it would forward with `BusyError`, and holds its responses.
+        After an overflow, keep returning False until the incident ends (`Receiver.unreachable`).
         """
 
     @abstractmethod
