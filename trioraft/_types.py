@@ -33,6 +33,9 @@ PLACED_IDS: Final = range(10**12, 2 * 10**12)
 represent these ids exactly. The first id belongs to the group directory.
 """
 
+DIRECTORY: Final[GroupId] = PLACED_IDS.start
+"""The id of the group directory's own group."""
+
 
 class EntryId(NamedTuple):
     """The position of a log entry, shown as ``7@2`` (index@term).

@@ -11,7 +11,8 @@ import trioraft
 from tests.cli.kit import run
 from tests.serve.kit import ALONE, MINIMAL, SHOP, load, write
 from tests.test_pages import PAGES, blocks, run as run_page
-from trioraft.serve._keys import TABLES, TOP_KEYS
+from trioraft.serve._keys import TOP_KEYS
+from trioraft.serve._tables import TABLES
 
 PAGE = "configuration.md"
 

@@ -8,8 +8,8 @@ from hypothesis import given, settings, strategies as st
 
 from trioraft import ConfigError
 from trioraft.serve import _values
-from trioraft.serve._keys import KEYS, MOVED, TABLES
 from trioraft.serve._sources import _is_foreign
+from trioraft.serve._tables import KEYS, MOVED, TABLES
 
 GOOD = {
     _values.duration: [

@@ -24,41 +24,22 @@ Invariants:
 3. Exceptions keep their traceback from the loop.
 
 `_thread` has the loop and its job queue, and `_signals` the SIGTERM handler. `_remote` has what the
-proxies of `_asyncio` and `_blocking` share. `_opening` and `_web` wrap the top-level functions.
-`trioraft.blocking` exports the API for blocking code.
+proxies of `_asyncio` and `_blocking` share. `_client`, `_node` and `_web` wrap the top-level
+functions with `_opening`. `trioraft.blocking` exports the API for blocking code.
 """
 
-from ..client import connect as _connect
-from ..manager import open_manager as _open_manager
-from ..serve import open_node as _open_node
 from ._asyncio import open_on_asyncio as open_on_asyncio
 from ._blocking import Portal as Portal, timeout as timeout
+from ._client import connect as connect, connect_blocking as connect_blocking
+from ._node import (
+    open_manager as open_manager,
+    open_manager_blocking as open_manager_blocking,
+    open_node as open_node,
+    open_node_blocking as open_node_blocking,
+)
 from ._opening import for_blocking_code as for_blocking_code, on_either_loop as on_either_loop
 from ._web import (
     http_app as http_app,
     open_http as open_http,
     open_http_blocking as open_http_blocking,
-)
-
-connect = on_either_loop(_connect, is_node=False)
-open_manager = on_either_loop(_open_manager, is_node=True)
-open_node = on_either_loop(_open_node, is_node=True)
-connect_blocking = for_blocking_code(
-    _connect,
-    "Connect to a cluster, and return a `Portal`. Arguments and errors are those of"
-    " `trioraft.connect`.",
-    is_node=False,
-)
-open_manager_blocking = for_blocking_code(
-    _open_manager,
-    "Start a node in a background thread, and return a `Portal`. Arguments and errors are those"
-    " of `trioraft.open_manager`. Inside a ``with`` block on the main thread, SIGTERM raises"
-    " `SystemExit` so that the node shuts down cleanly, unless the program has its own handler.",
-    is_node=True,
-)
-open_node_blocking = for_blocking_code(
-    _open_node,
-    "Start a node from its configuration, and return a `Portal` as `open_manager` does. Arguments"
-    " and errors are those of `trioraft.open_node`.",
-    is_node=True,
 )

@@ -10,9 +10,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from .._discovery import FILES, Target, discover, split_addresses
 from .._errors import ConfigError, GroupNotFoundError, RaftError, TransportError
 from .._paths import absolute_path
-from .._types import GroupId, NodeId
+from .._types import DIRECTORY, GroupId, NodeId
 from ..client import Cluster, Connection, connect as connect_cluster, connect_node
-from ..manager import DIRECTORY
 from ..transport import QuicAddress, TcpTransportConfig, TlsConfig, check_quic, parse_address
 
 _CONNECT_TIMEOUT: Final = 10.0

@@ -11,8 +11,7 @@ from argparse import Namespace
 import trio
 
 from .._errors import ConfigError, RaftError, TransportError
-from .._types import GroupId, NodeId
-from ..manager import DIRECTORY
+from .._types import DIRECTORY, GroupId, NodeId
 from ._connect import FoundGroup, Nodes, Report, find_group, open_nodes
 from ._defaults import NO_QUOTA
 from ._node import read_groups

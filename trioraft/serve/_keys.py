@@ -1,24 +1,19 @@
-"""The keys of a node's configuration.
+"""The top-level keys of a node's configuration.
 
-A line in `TOP_KEYS` adds a key to the file, the variables, the flags and ``--check``. The keys of
-the tables are the fields of the config classes, so a new field needs no change here.
+A line in `TOP_KEYS` adds a key to the file, the variables, the flags and ``--check``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any, Final
 
 import attrs
 
-from ..core import GroupConfig
-from ..manager import MultiRaftConfig, PlacementConfig
-from ..storage import StorageConfig
-from ..transport import Address, RpcServerConfig, TcpTransportConfig, TlsConfig, parse_address
+from ..transport import Address, parse_address
 from ..web import check_site
 from . import _values
-from ._objects import BUILTINS, class_or_name
-from ._values import Parse, list_of, one_of, or_off, per_node
+from ._objects import BUILTINS
+from ._values import Parse, class_or_name, list_of, one_of, or_off, per_node
 
 
 @attrs.frozen
@@ -110,51 +105,3 @@ TOP_KEYS: Final = (
     Key("log_level", _levels, "debug, info, warning or error", "info"),
     Key("log_format", one_of("text", "json"), "text or json", "text"),
 )
-
-TABLES: Final[dict[str, type[Any]]] = {
-    "manager": MultiRaftConfig,
-    "placement": PlacementConfig,
-    "group": GroupConfig,
-    "storage": StorageConfig,
-    "transport": TcpTransportConfig,
-    "server": RpcServerConfig,
-    "tls": TlsConfig,
-}
-
-MOVED: Final = {
-    "storage.base_dir": "data_dir",
-    "server.bind_addr": "listen",
-    "placement.objects": "objects",
-    "placement.quota": "quota",
-    "placement.zone": "zone",
-    "placement.host": "host",
-}
-"""Fields that have a key at the top level instead of one in their table."""
-
-_BY_ANNOTATION: Final[dict[str, Parse]] = {
-    "bool": _values.flag,
-    "int": _values.whole,
-    "float": _values.duration,
-    "str": _values.text,
-    "Path": _values.path,
-    "tuple[NodeId, ...]": list_of(_values.node),
-}
-
-
-def _parser_of(field: attrs.Attribute[Any]) -> Parse:
-    annotation = str(field.type).removesuffix(" | None")
-    parse = _BY_ANNOTATION[annotation]
-    if annotation == "int" and {"bytes", "size", "bandwidth"} & {*field.name.split("_")}:
-        parse = _values.size
-    return parse if annotation == str(field.type) else or_off(parse)
-
-
-def _table_keys() -> Iterator[Key]:
-    for table, kind in TABLES.items():
-        for field in attrs.fields(kind):
-            if (name := f"{table}.{field.name}") not in MOVED:
-                default = None if field.default is attrs.NOTHING else field.default
-                yield Key(name, _parser_of(field), default=default, field=field)
-
-
-KEYS: Final = {key.name: key for key in (*TOP_KEYS, *_table_keys())}

@@ -15,25 +15,12 @@ from .._errors import ConfigError, explain
 from .._machine import StateMachine
 from .._paths import absolute_path
 from ..objects import Counter, Election, Lock, Map, Queue, Set
-from ._values import BadValueError, shown, suggest, text
+from ._values import class_or_name, suggest
 
 BUILTINS: Final[dict[str, type[StateMachine]]] = {
     kind.__name__: kind for kind in (Map, Set, Counter, Lock, Election, Queue)
 }
 """The built-in types that need no subclass."""
-
-
-def class_or_name(value: object) -> type | str:
-    """Check the form ``module:Class``. A program may also pass the class itself."""
-    if isinstance(value, type):
-        return value
-    name = text(value)
-    module, _, attribute = name.partition(":")
-    if module.endswith(".py") or not all(map(str.isidentifier, [*module.split("."), attribute])):
-        raise BadValueError(
-            f"expected MODULE:CLASS, not {shown(name)}: for class Shop in shop.py, write shop:Shop"
-        )
-    return name
 
 
 def import_objects(

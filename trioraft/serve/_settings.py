@@ -13,8 +13,8 @@ from .._errors import ConfigError
 from .._paths import absolute_path, expand_home
 from .._types import NodeId
 from ..manager import Rights
-from ._keys import KEYS, TABLES
 from ._sources import Given
+from ._tables import KEYS, TABLES
 from ._values import BadValueError
 
 

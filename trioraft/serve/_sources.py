@@ -12,7 +12,8 @@ import attrs
 
 from .._errors import ConfigError
 from ._file import KeyPath, read_toml
-from ._keys import KEYS, MOVED, TABLES, Key
+from ._keys import Key
+from ._tables import KEYS, MOVED, TABLES
 from ._values import shown
 
 FILE_VARIABLE: Final = "TRIORAFT_CONFIG"

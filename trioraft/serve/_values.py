@@ -181,6 +181,19 @@ def node_or_host(value: object) -> NodeId | str:
     return text(value) if isinstance(value, str) and re.search("[a-zA-Z]", value) else node(value)
 
 
+def class_or_name(value: object) -> type | str:
+    """Check the form ``module:Class``. A program may also pass the class itself."""
+    if isinstance(value, type):
+        return value
+    name = text(value)
+    module, _, attribute = name.partition(":")
+    if module.endswith(".py") or not all(map(str.isidentifier, [*module.split("."), attribute])):
+        raise BadValueError(
+            f"expected MODULE:CLASS, not {shown(name)}: for class Shop in shop.py, write shop:Shop"
+        )
+    return name
+
+
 def _pairs(value: object, form: str) -> list[tuple[Any, Any]]:
     """Return the entries of a table, or of ``a=1,b=2``."""
     if isinstance(value, Mapping):

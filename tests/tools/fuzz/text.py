@@ -17,7 +17,7 @@ from trioraft.cli._s3 import find_endpoint
 from trioraft.cli._values import as_text, parse_arguments
 from trioraft.replicated.values._values import pack
 from trioraft.serve import load_config
-from trioraft.serve._keys import KEYS
+from trioraft.serve._tables import KEYS
 from trioraft.transport import PeerName, parse_address
 from trioraft.transport._config import check_distinct
 from trioraft.wire import encode_value

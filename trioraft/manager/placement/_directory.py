@@ -33,13 +33,10 @@ from hashlib import blake2b
 from typing import Final, NotRequired, TypeAlias, TypedDict
 
 from ..._errors import GroupExistsError, GroupNotFoundError, PlacementError
-from ..._types import GroupId, NodeId
-from ...client import PLACED_IDS, PlacedGroup
+from ..._types import DIRECTORY as DIRECTORY, GroupId, NodeId  # noqa: PLC0414
+from ...client import PlacedGroup
 from ...replicated import Replicated, command
 from ._layout import Layout, Location
-
-DIRECTORY: Final[GroupId] = PLACED_IDS.start
-"""The id of the directory's own group."""
 
 DIRECTORY_CLASS: Final = "trioraft.Directory"
 """The directory's class name on disk. The dot keeps it distinct from any user class."""
