@@ -82,7 +82,7 @@ def adapt_page(app: Sphinx, name: str, source: list[str]) -> None:
 
 def show_calls(app: Sphinx) -> None:
     """Document the commands and queries of built-in types as callers see them: as async methods."""
-    classes = [one for one in vars(trioraft.objects).values() if isinstance(one, type)]
+    classes = [one for _, one in inspect.getmembers(trioraft.objects, inspect.isclass)]
     for owner in {base for one in classes for base in one.__mro__}:
         for name, member in list(vars(owner).items()):
             if isinstance(member, Command | Query):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 from pathlib import Path
 from typing import Any
@@ -24,7 +25,7 @@ CONFIGS: dict[str, type[Any]] = {
         trioraft.group,
         trioraft.manager,
     )
-    for name, value in vars(module).items()
+    for name, value in inspect.getmembers(module)
     if isinstance(value, type)
     and attrs.has(value)
     and name.endswith("Config")

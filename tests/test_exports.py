@@ -157,11 +157,17 @@ FLOORS = [
     *("serve", "bridge", "blocking", "testing", "cli"),
 ]
 
+LAZY = [
+    ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
+    for path in sorted((ROOT / "trioraft").rglob("*.py"))
+    if "_lazy.export(" in path.read_text()
+]
+
 
 def exported() -> set[str]:
     return {
         name
-        for name, value in vars(trioraft).items()
+        for name, value in inspect.getmembers(trioraft)
         if not name.startswith("_") and not isinstance(value, types.ModuleType)
     }
 
@@ -185,10 +191,52 @@ def test_each_export_is_visible_to_type_checkers() -> None:
     """Without `as`, a name in a typed package is private to a strict type checker."""
     tree = ast.parse((ROOT / "trioraft" / "__init__.py").read_text())
     aliases = [
-        alias for node in tree.body if isinstance(node, ast.ImportFrom) for alias in node.names
+        alias for node in ast.walk(tree) if isinstance(node, ast.ImportFrom) for alias in node.names
     ]
     assert {alias.asname for alias in aliases} >= PUBLIC
     assert [alias.name for alias in aliases if alias.asname not in {None, alias.name}] == []
+
+
+@pytest.mark.parametrize("name", LAZY)
+def test_lazy_exports_match_those_for_type_checkers(name: str) -> None:
+    module = importlib.import_module(name)
+    tree = ast.parse(inspect.getsource(module))
+    (block,) = [node.body for node in tree.body if isinstance(node, ast.If)]
+    typed = {"__package__": module.__package__, "__name__": name}
+    exec(compile(ast.Module(block, []), name, "exec"), typed)
+    typed = {each: value for each, value in typed.items() if not each.startswith("_")}
+    assert {each: getattr(module, each) for each in typed} == typed
+
+    starred: dict[str, object] = {}
+    exec(f"from {name} import *", starred)
+    assert set(typed) <= set(starred) & set(dir(module))
+
+    eager = {
+        each.asname or each.name
+        for node in tree.body
+        if isinstance(node, ast.ImportFrom)
+        for each in node.names
+    }
+    unknown = (
+        {
+            each
+            for each, value in starred.items()
+            if not each.startswith("_") and not inspect.ismodule(value)
+        }
+        - eager
+        - set(typed)
+    )
+    assert unknown == set()
+    assert not hasattr(module, "no_such_name")
+
+
+def test_a_star_import_includes_the_subpackages() -> None:
+    starred: dict[str, object] = {}
+    exec("from trioraft import *", starred)
+    assert set(starred) >= {*PUBLIC, *FLOORS, "objects", "replicated", "sessions"} - {
+        "testing",
+        "cli",
+    }
 
 
 def undocumented(value: object) -> list[str]:

@@ -10,14 +10,30 @@ The functions take the same arguments and raise the same errors as their asynchr
 `timeout` limits how long any call may take.
 """
 
-from .bridge import (
-    Portal,
-    connect_blocking as connect,
-    open_http_blocking as open_http,
-    open_manager_blocking as open_manager,
-    open_node_blocking as open_node,
-    timeout,
-)
+import typing as _typing
+
+from . import _lazy
 from .replicated import Blocking
 
 __all__ = ["Blocking", "Portal", "connect", "open_http", "open_manager", "open_node", "timeout"]
+
+if _typing.TYPE_CHECKING:
+    from .bridge import (
+        Portal,
+        connect_blocking as connect,
+        open_http_blocking as open_http,
+        open_manager_blocking as open_manager,
+        open_node_blocking as open_node,
+        timeout,
+    )
+
+# A client loads none of the node's code.
+_lazy.export(
+    globals(),
+    {
+        ".bridge": (
+            "Portal connect=connect_blocking open_http=open_http_blocking"
+            " open_manager=open_manager_blocking open_node=open_node_blocking timeout"
+        ),
+    },
+)

@@ -72,7 +72,9 @@ def operations_of(kind):
 
 
 def required(returned):
-    exported = [*vars(trioraft).values(), *vars(trioraft.objects).values()]
+    exported = [
+        value for each in (trioraft, trioraft.objects) for _, value in inspect.getmembers(each)
+    ]
     kinds = {kind for kind in (*filter(inspect.isclass, exported), *returned) if is_handle(kind)}
     functions = {f"trioraft.{name}" for name, _ in inspect.getmembers(trioraft, inspect.isfunction)}
     return {*functions, *(name for kind in kinds for name in operations_of(kind))} - NOT_OPERATIONS

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import json
 import os
 import subprocess
@@ -12,8 +11,6 @@ from importlib.metadata import entry_points
 from pathlib import Path
 
 import pytest
-
-from trioraft import testing
 
 ROOT = Path(__file__).parents[2]
 PLUGIN = "trioraft.testing.plugin"
@@ -109,20 +106,6 @@ print(*sys.modules)
     assert "trioraft.testing.cluster" in loaded
     unwanted = {f"trioraft.testing.{name}" for name in ("sim", "storage_suite", "transport_suite")}
     assert not loaded & unwanted
-
-
-def test_lazy_exports_match_those_for_type_checkers() -> None:
-    tree = ast.parse(Path(testing.__file__).read_text())
-    typed = {
-        alias.asname: f".{node.module}"
-        for node in ast.walk(tree)
-        if isinstance(node, ast.ImportFrom) and node.level
-        for alias in node.names
-    }
-    assert typed == testing._MODULE_OF
-    assert set(typed) <= set(dir(testing))
-    assert [name for name in testing.__all__ if not hasattr(testing, name)] == []
-    assert not hasattr(testing, "no_such_name")
 
 
 def test_the_released_name_of_the_lifecycle_tests_can_be_imported() -> None:

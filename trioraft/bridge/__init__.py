@@ -28,18 +28,36 @@ proxies of `_asyncio` and `_blocking` share. `_client`, `_node` and `_web` wrap 
 functions with `_opening`. `trioraft.blocking` exports the API for blocking code.
 """
 
-from ._asyncio import open_on_asyncio as open_on_asyncio
-from ._blocking import Portal as Portal, timeout as timeout
-from ._client import connect as connect, connect_blocking as connect_blocking
-from ._node import (
-    open_manager as open_manager,
-    open_manager_blocking as open_manager_blocking,
-    open_node as open_node,
-    open_node_blocking as open_node_blocking,
-)
-from ._opening import for_blocking_code as for_blocking_code, on_either_loop as on_either_loop
-from ._web import (
-    http_app as http_app,
-    open_http as open_http,
-    open_http_blocking as open_http_blocking,
+import typing as _typing
+
+from .. import _lazy
+
+if _typing.TYPE_CHECKING:
+    from ._asyncio import open_on_asyncio as open_on_asyncio
+    from ._blocking import Portal as Portal, timeout as timeout
+    from ._client import connect as connect, connect_blocking as connect_blocking
+    from ._node import (
+        http_app as http_app,
+        open_http as open_http,
+        open_http_blocking as open_http_blocking,
+        open_manager as open_manager,
+        open_manager_blocking as open_manager_blocking,
+        open_node as open_node,
+        open_node_blocking as open_node_blocking,
+    )
+    from ._opening import for_blocking_code as for_blocking_code, on_either_loop as on_either_loop
+
+# A client loads none of the node's code, and only asyncio programs load asyncio.
+_lazy.export(
+    globals(),
+    {
+        "._asyncio": "open_on_asyncio",
+        "._blocking": "Portal timeout",
+        "._client": "connect connect_blocking",
+        "._node": (
+            "open_manager open_manager_blocking open_node open_node_blocking http_app open_http"
+            " open_http_blocking"
+        ),
+        "._opening": "for_blocking_code on_either_loop",
+    },
 )

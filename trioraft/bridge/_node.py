@@ -4,6 +4,19 @@ from ..manager import open_manager as _open_manager
 from ..serve import open_node as _open_node
 from ._opening import for_blocking_code, on_either_loop
 
+# These load with the node, so that their first use does not block its running event loop.
+from ._web import http_app, open_http, open_http_blocking
+
+__all__ = [
+    "http_app",
+    "open_http",
+    "open_http_blocking",
+    "open_manager",
+    "open_manager_blocking",
+    "open_node",
+    "open_node_blocking",
+]
+
 open_manager = on_either_loop(_open_manager, is_node=True)
 open_node = on_either_loop(_open_node, is_node=True)
 open_manager_blocking = for_blocking_code(

@@ -11,7 +11,6 @@ from typing import Any, Generic, NoReturn, ParamSpec, TypeVar
 
 import trio
 
-from ._asyncio import open_on_asyncio
 from ._blocking import Portal
 
 P = ParamSpec("P")
@@ -79,6 +78,8 @@ def on_either_loop(
             manager = function(*args, **kwargs)
             if trio.lowlevel.in_trio_task():
                 return manager
+            from ._asyncio import open_on_asyncio  # late: other programs need not load asyncio
+
             return open_on_asyncio(manager, is_node=is_node)
 
         return Opening(function.__name__, make)

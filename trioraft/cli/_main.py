@@ -14,10 +14,10 @@ import signal
 import sys
 from collections.abc import Sequence
 from contextvars import copy_context
+from functools import partial
+from importlib import import_module
 from inspect import iscoroutinefunction
 from typing import Any, Final, NoReturn
-
-import trio
 
 from .._errors import (
     ConfigError,
@@ -29,7 +29,6 @@ from .._errors import (
 )
 from .._features import FEATURE_LEVEL
 from .._paths import expand_home
-from ._connect import with_advice
 from ._output import (
     EXIT_PROBLEM,
     EXIT_UNUSABLE,
@@ -79,14 +78,15 @@ def _run(arguments: list[str]) -> int:
         print_error(str(error), error)
         return EXIT_UNUSABLE
     errors_as_json.set(getattr(options, "json", False))  # the flag may be abbreviated
-    run = options.run
     try:
-        code: int = trio.run(run, options) if iscoroutinefunction(run) else run(options)
+        code = _call(options)
         sys.stdout.flush()
     except CommandError as error:
         print_error(str(error), error.cause)
         return error.code
     except RaftError as error:
+        from ._connect import with_advice
+
         print_error(with_advice(error, "--node" if "node" in options else "ADDRESS"), error)
         # NB: from an online command, this error means that the node reported a disk problem.
         is_remote = isinstance(error, StorageError) and "insecure" in options
@@ -107,8 +107,25 @@ def _run(arguments: list[str]) -> int:
     return code
 
 
+def _call(options: argparse.Namespace) -> int:
+    run = options.run
+    if iscoroutinefunction(run):
+        import trio
+
+        run = partial(trio.run, run)
+    code: int = run(options)
+    return code
+
+
 class _Parser(argparse.ArgumentParser):
     """Reports usage errors like all others. The parsers of the commands inherit this class."""
+
+    def parse_args(self, args: Any = None, namespace: Any = None) -> Any:
+        """Parse the arguments, and import the chosen command. Shell completion never gets here."""
+        options = super().parse_args(args, namespace)
+        module, _, function = options.run.partition(":")
+        options.run = getattr(import_module(f".{module}", __package__), function)
+        return options
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> tuple[Any, list[str]]:
         options, unknown = super().parse_known_args(args, namespace)

@@ -20,7 +20,7 @@ import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from time import perf_counter
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import attrs
 import trio
@@ -44,7 +44,6 @@ from ..sessions import (
     Waiter,
     command_of,
 )
-from ..storage import LogStorage
 from ..wire import boundary_in, is_of_renumbering, original
 from ._context import Host
 from ._inbox import Inbox
@@ -54,6 +53,9 @@ from ._queries import SLOW_SECONDS, QueryRunner
 from ._startup import find_renumbered
 from ._views import ViewRequest, Views
 from .snapshots._restoring import defines, restore_machine
+
+if TYPE_CHECKING:
+    from ..storage import LogStorage
 
 T = TypeVar("T")
 

@@ -19,11 +19,11 @@ from .._types import GroupId, GroupKey, Millis, NodeId
 from ..core import GroupConfig, Message, Raft, Timing, WallClock
 from ..observe import Announcer, Counters
 from ..sessions import Token
-from ..storage import LogStorage
 from ..wire import Comparison, RequestKind, SnapshotPiece, SnapshotReply
 from ._scheduler import GroupScheduler
 
 if TYPE_CHECKING:
+    from ..storage import LogStorage
     from ._applier import Applier, ApplyThreads
     from ._divergence import ComparisonPace
     from ._inbox import Inbox

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from functools import wraps
 from time import perf_counter
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
@@ -57,7 +57,6 @@ from ..core import (
 )
 from ..observe import GroupFailed, MachineStuck, ReplicaMismatch, RoleChanged
 from ..sessions import Proposals, Token
-from ..storage import GroupRecord, LogStorage, SnapshotReader, WriteListener
 from ..wire import Comparison, RequestKind, SnapshotPiece, SnapshotReply, seal
 from ._applier import Applier
 from ._backlog import UNAPPLIED_MIN, Backlog
@@ -78,6 +77,9 @@ from ._stepper import Stepper
 from .snapshots._receiving import SnapshotReceiver
 from .snapshots._sending import SnapshotSender
 from .snapshots._taking import SnapshotTaker
+
+if TYPE_CHECKING:
+    from ..storage import GroupRecord, LogStorage, SnapshotReader, WriteListener
 
 COMMIT_REQUEST_LEVEL: Final = 3
 """The feature level from which a node understands `CommitRequest`."""

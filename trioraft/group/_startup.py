@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from .._errors import (
     REPLACE_REPLICA,
@@ -17,8 +17,10 @@ from ..core import (
     GroupConfig,
     LoadEntries,
 )
-from ..storage import LogStorage
 from ..wire import RAISE_LEVEL, RECORD_HEADER_SIZE, boundary_in, former_entries, original
+
+if TYPE_CHECKING:
+    from ..storage import LogStorage
 
 
 def find_start(

@@ -19,13 +19,13 @@ from .._types import EntryId, GroupId, Index, NodeId, Term
 from ..core import Entry, EntryKind, LoadEntries, Raft, Role
 from ..observe import ReplicaDiffers, ReplicasDisagree
 from ..sessions import LoopGuard, command_of
-from ..storage import LogStorage
 from ..wire import original
 from ._applier import Applier
 from ._pending import pending_of
 from ._problems import find_warnings
 
 if TYPE_CHECKING:
+    from ..storage import LogStorage
     from ._driver import Driver
 
 

@@ -17,6 +17,9 @@ The messages of exceptions that command bodies raise are part of the replicated 
 cannot change without a new feature level.
 """
 
+import typing as _typing
+
+from .. import _lazy
 from ..replicated import (
     Blocking as Blocking,
     Body as Body,
@@ -55,7 +58,6 @@ from ._acquiring import (
 )
 from ._collections import Change as Change, ChangesLostError as ChangesLostError
 from ._counter import Counter as Counter
-from ._database import ReplicatedDatabase as ReplicatedDatabase, place_database as place_database
 from ._leases import LeaseLostError as LeaseLostError
 from ._lock import (
     Election as Election,
@@ -68,3 +70,17 @@ from ._set import Set as Set
 from ._sharded_map import ShardedMap as ShardedMap
 from ._values import StoredValueError as StoredValueError, untyped as untyped, view_as as view_as
 from ._watch import Watch as Watch
+
+if _typing.TYPE_CHECKING:
+    from ._database import (
+        ReplicatedDatabase as ReplicatedDatabase,
+        place_database as place_database,
+    )
+
+# Most clients use no database, and need not load SQLite.
+_lazy.export(
+    globals(),
+    {
+        "._database": "ReplicatedDatabase place_database",
+    },
+)

@@ -1,6 +1,8 @@
 """The top-level keys of a node's configuration.
 
 A line in `TOP_KEYS` adds a key to the file, the variables, the flags and ``--check``.
+
+``trioraft --help`` loads this module, so it imports other layers only inside functions.
 """
 
 from __future__ import annotations
@@ -9,11 +11,11 @@ from typing import Any, Final
 
 import attrs
 
-from ..transport import Address, parse_address
-from ..web import check_site
 from . import _values
-from ._objects import BUILTINS
 from ._values import Parse, class_or_name, list_of, one_of, or_off, per_node
+
+BUILTIN_NAMES: Final = ("Map", "Set", "Counter", "Lock", "Election", "Queue")
+"""The built-in types that need no subclass."""
 
 
 @attrs.frozen
@@ -58,15 +60,27 @@ class Key:
 
 
 def _listen(value: object) -> str:
+    from ..transport import parse_address
+
     parse_address(address := _values.text(value), low=0)
     return address
 
 
 def _address(value: object) -> str:
+    from ..transport import parse_address
+
     return str(parse_address(_values.text(value)))
 
 
+def _url(url: str) -> None:
+    from ..web import check_site
+
+    check_site(None, {1: url})
+
+
 def _http(value: object) -> str:
+    from ..transport import Address
+
     if not isinstance(value, str):
         raise _values.BadValueError('expected an address such as "127.0.0.1:8001", or "off"')
     Address.parse(value.strip(), low=0)
@@ -74,8 +88,8 @@ def _http(value: object) -> str:
 
 
 _path_or_off: Final = or_off(_values.path)
-_addresses: Final = per_node(parse_address, "10.0.0.1:5001")
-_urls: Final = per_node(lambda url: check_site(None, {1: url}), "http://10.0.0.1:8001/")
+_addresses: Final = per_node(_address, "10.0.0.1:5001")
+_urls: Final = per_node(_url, "http://10.0.0.1:8001/")
 _levels: Final = one_of("debug", "info", "warning", "error")
 
 TOP_KEYS: Final = (
@@ -90,7 +104,7 @@ TOP_KEYS: Final = (
     Key("zone", _values.text, "this node's availability zone or rack"),
     Key("host", _values.text, "this node's host, if several nodes share it"),
     Key("objects", list_of(class_or_name), "your classes to host, as MODULE:CLASS", ()),
-    Key("builtins", list_of(one_of(*BUILTINS)), "the built-in types to host", tuple(BUILTINS)),
+    Key("builtins", list_of(one_of(*BUILTIN_NAMES)), "the built-in types to host", BUILTIN_NAMES),
     Key("quota", or_off(_values.size), "the size limit of new named groups, or off", 1 << 30),
     Key("tls_dir", _path_or_off, "the directory with this node's TLS files"),
     Key("insecure", _values.flag, "allow plaintext TCP between hosts", False),

@@ -11,16 +11,16 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
 
+from .. import objects
 from .._errors import ConfigError, explain
 from .._machine import StateMachine
 from .._paths import absolute_path
-from ..objects import Counter, Election, Lock, Map, Queue, Set
+from ._keys import BUILTIN_NAMES
 from ._values import class_or_name, suggest
 
 BUILTINS: Final[dict[str, type[StateMachine]]] = {
-    kind.__name__: kind for kind in (Map, Set, Counter, Lock, Election, Queue)
+    name: getattr(objects, name) for name in BUILTIN_NAMES
 }
-"""The built-in types that need no subclass."""
 
 
 def import_objects(

@@ -2,6 +2,8 @@
 
 Each takes a value from TOML, or the text of a variable or flag, and accepts the same spellings from
 both. Ranges are checked later, by the config classes.
+
+``trioraft --help`` loads this module, so it imports other layers only inside functions.
 """
 
 from __future__ import annotations
@@ -11,13 +13,15 @@ import os
 import re
 from collections.abc import Callable, Collection, Mapping
 from decimal import Decimal
-from typing import Any, Final, TypeAlias, get_args
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, get_args
 
 import attrs
 
 from .._errors import ConfigError, checked_node, repr_of, text_of
 from .._types import NodeId
-from ..manager import Right, Rights
+
+if TYPE_CHECKING:
+    from ..manager import Rights
 
 Parse: TypeAlias = Callable[[Any], Any]
 
@@ -234,6 +238,8 @@ def per_node(check: Callable[[str], object], example: str) -> Parse:
 
 def clients(value: object) -> dict[str, Rights]:
     """Read tables with the fields of `Rights`, or ``ops=read+operate,app=query``."""
+    from ..manager import Rights
+
     found = dict[str, Rights]()
     for name, given in _pairs(value, "NAME=RIGHTS pairs, as in ops=read+operate"):
         if name in found:
@@ -243,6 +249,8 @@ def clients(value: object) -> dict[str, Rights]:
 
 
 def _rights(client: str, given: object) -> Rights:
+    from ..manager import Rights
+
     if not isinstance(given, Mapping):
         given = {"may": given.replace("+", ",") if isinstance(given, str) else given}
     fields = attrs.fields_dict(Rights)
@@ -258,6 +266,8 @@ def _rights(client: str, given: object) -> Rights:
 
 
 def _right(field: str, value: object) -> Any:
+    from ..manager import Right
+
     if field == "may":
         return list_of(one_of(*get_args(Right)))(value)
     # NB: text is not split, because a group's name may contain spaces and commas.

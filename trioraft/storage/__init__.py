@@ -44,8 +44,8 @@ storage are in `testing.storage_suite`.
 """
 
 import typing as _typing
-from importlib import import_module as _import_module
 
+from .. import _lazy
 from .._types import GroupKey as GroupKey, Member as Member
 from ._base_dir import locate as locate
 from ._contract import (
@@ -77,28 +77,6 @@ from ._memory import (
 )
 from ._wal import DirectoryStorage as DirectoryStorage, WalStorage as WalStorage
 
-# Only the CLI needs `offline`, so its names are imported on first use.
-_LAZY: _typing.Final = {
-    "fill_group": ".offline._copies",
-    "known_commit": ".offline._copies",
-    "read_backup": ".offline._copies",
-    "take_groups": ".offline._copies",
-    "verify": ".offline._copies",
-    "inspect_directory": ".offline._inspection",
-    "make_directories": ".offline._new_directories",
-    "Renewal": ".offline._rebuild",
-    "at_work": ".offline._rebuild",
-    "draw_incarnation": ".offline._rebuild",
-    "has_copies": ".offline._rebuild",
-    "members_of": ".offline._rebuild",
-    "AtRestReport": ".offline._reports",
-    "DirectoryReport": ".offline._reports",
-    "Finding": ".offline._reports",
-    "GroupReport": ".offline._reports",
-    "LogFileReport": ".offline._reports",
-    "SnapshotReport": ".offline._reports",
-}
-
 if _typing.TYPE_CHECKING:
     from .offline._copies import (
         fill_group as fill_group,
@@ -124,15 +102,17 @@ if _typing.TYPE_CHECKING:
         LogFileReport as LogFileReport,
         SnapshotReport as SnapshotReport,
     )
-else:
 
-    def __getattr__(name: str) -> object:
-        if name == "__all__":  # `import *` includes the lazy names
-            return [each for each in __dir__() if not each.startswith("_")]
-        if name not in _LAZY:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        value = globals()[name] = getattr(_import_module(_LAZY[name], __name__), name)
-        return value
-
-    def __dir__() -> list[str]:
-        return sorted({*globals(), *_LAZY})
+# Only the CLI needs `offline`.
+_lazy.export(
+    globals(),
+    {
+        ".offline._copies": "fill_group known_commit read_backup take_groups verify",
+        ".offline._inspection": "inspect_directory",
+        ".offline._new_directories": "make_directories",
+        ".offline._rebuild": "Renewal at_work draw_incarnation has_copies members_of",
+        ".offline._reports": (
+            "AtRestReport DirectoryReport Finding GroupReport LogFileReport SnapshotReport"
+        ),
+    },
+)

@@ -16,10 +16,11 @@ For extensions and for the library:
       python -m trioraft.testing.sim --seeds 2000
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING
+import typing as _typing
 
-if TYPE_CHECKING:
+from .. import _lazy
+
+if _typing.TYPE_CHECKING:
     from ._determinism import check as check
     from ._histories import (
         UNKNOWN as UNKNOWN,
@@ -59,51 +60,25 @@ if TYPE_CHECKING:
     from .transport_suite import TransportSuite as TransportSuite
     from .transport_suite._parts import Endpoint as Endpoint
 
-# Each module is imported on first use, so that `raft_cluster` does not load the simulator.
-_EXPORTS = {
-    "._determinism": ("check",),
-    "._histories": ("UNKNOWN", "Model", "TimedCall", "find_violation"),
-    "._local": ("LocalObject",),
-    ".cluster": (
-        "FaultKind",
-        "Incident",
-        "RaftCluster",
-        "SimulationReport",
-        "raft_cluster",
-        "simulate",
-    ),
-    ".sim._checkers": ("Checker", "Who", "World"),
-    ".sim._client_checkers": ("Checkers",),
-    ".sim._command": ("run_seed",),
-    ".sim._injected_bugs": ("PLANTS", "planted"),
-    ".sim._schedule": (
-        "FAULT_WEIGHTS",
-        "Fault",
-        "Load",
-        "Schedule",
-        "Statistics",
-        "Trace",
-        "Weather",
-    ),
-    ".sim._simulator": ("Simulator",),
-    ".storage_suite": ("StorageSuite",),
-    ".transport_suite": ("TransportSuite",),
-    ".transport_suite._parts": ("Endpoint",),
-    "._violation": ("PropertyViolation",),
-}
-_MODULE_OF = {name: module for module, names in _EXPORTS.items() for name in names}
-_SUBPACKAGES = ("cluster", "sim", "storage_suite", "transport_suite")
 
-if not TYPE_CHECKING:  # a visible `__getattr__` would make type checkers accept any name
-    __all__ = [*_MODULE_OF, *_SUBPACKAGES]  # noqa: PLE0604  # all of them are strings
-
-    def __getattr__(name: str) -> object:
-        if name in _SUBPACKAGES:
-            return import_module(f".{name}", __name__)
-        if name not in _MODULE_OF:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        value = globals()[name] = getattr(import_module(_MODULE_OF[name], __name__), name)
-        return value
-
-    def __dir__() -> list[str]:
-        return sorted({*globals(), *__all__} - {"TYPE_CHECKING", "import_module"})
+# `raft_cluster` does not load the simulator or the suites.
+_lazy.export(
+    globals(),
+    {
+        "._determinism": "check",
+        "._histories": "UNKNOWN Model TimedCall find_violation",
+        "._local": "LocalObject",
+        "._violation": "PropertyViolation",
+        ".cluster": "FaultKind Incident RaftCluster SimulationReport raft_cluster simulate",
+        ".sim._checkers": "Checker Who World",
+        ".sim._client_checkers": "Checkers",
+        ".sim._command": "run_seed",
+        ".sim._injected_bugs": "PLANTS planted",
+        ".sim._schedule": "FAULT_WEIGHTS Fault Load Schedule Statistics Trace Weather",
+        ".sim._simulator": "Simulator",
+        ".storage_suite": "StorageSuite",
+        ".transport_suite": "TransportSuite",
+        ".transport_suite._parts": "Endpoint",
+    },
+    subpackages="cluster sim storage_suite transport_suite",
+)

@@ -1,6 +1,9 @@
 """The arguments and help texts of all commands, with one module per task.
 
 `_parts` has the building blocks that they share.
+
+Every run builds all parsers, also for ``--help`` and shell completion. So they load neither Trio
+nor a command: `_main` imports the function of the one that was chosen.
 """
 
 from typing import Final

@@ -4,12 +4,6 @@ from __future__ import annotations
 
 from argparse import ArgumentParser, ArgumentTypeError
 
-from .. import (
-    _call,
-    _lock,
-    _map,
-    _sql,
-)
 from .._arguments import (
     count,
     timeout,
@@ -26,7 +20,6 @@ from .._defaults import (
 from ._parts import (
     GROUP_HELP,
     Commands,
-    Run,
     add_client_command,
     add_online,
     add_optional,
@@ -42,13 +35,13 @@ def add_commands(commands: Commands) -> None:
 
 def _add_map_commands(commands: Commands) -> None:
     parser = _add_for_key(
-        commands, "get", _map.get, "print the value of a key; exit with 3 if missing"
+        commands, "get", "_map:get", "print the value of a key; exit with 3 if missing"
     )
     parser.add_argument(
         "-n", "--no-newline", action="store_true", help="print no newline after the value"
     )
 
-    parser = _add_for_key(commands, "put", _map.put, "set the value of a key")
+    parser = _add_for_key(commands, "put", "_map:put", "set the value of a key")
     add_optional(parser, "value", "VALUE", "the value; omit it, or write -, for standard input")
     parser.add_argument(
         "--type",
@@ -60,25 +53,25 @@ def _add_map_commands(commands: Commands) -> None:
     _add_condition(parser, "only if the key has this version; 0 means that it does not exist")
 
     parser = _add_for_key(
-        commands, "delete", _map.delete, "remove a key, and print 1, or 0 if missing"
+        commands, "delete", "_map:delete", "remove a key, and print 1, or 0 if missing"
     )
     _add_condition(parser, "only if the key has this version")
 
-    parser = _add_for_prefix(commands, "scan", _map.scan, "list keys and values in key order")
+    parser = _add_for_prefix(commands, "scan", "_map:scan", "list keys and values in key order")
     parser.add_argument("--keys-only", action="store_true", help="omit the values")
     parser.add_argument(
         "--after", type=utf8, default="", metavar="KEY", help="start after this key"
     )
 
     parser = _add_for_prefix(
-        commands, "watch", _map.watch, "print the changes of a map until Ctrl-C"
+        commands, "watch", "_map:watch", "print the changes of a map until Ctrl-C"
     )
     parser.add_argument(
         "--after", type=count, metavar="VERSION", help="start after this version (default: now)"
     )
 
 
-def _add_for_map(commands: Commands, name: str, run: Run, text: str) -> ArgumentParser:
+def _add_for_map(commands: Commands, name: str, run: str, text: str) -> ArgumentParser:
     parser = add_client_command(commands, name, run, text)
     parser.add_argument(
         "--group", "--map", metavar="GROUP", help=f"the map's id or name (default: {DEFAULT_MAP})"
@@ -86,13 +79,13 @@ def _add_for_map(commands: Commands, name: str, run: Run, text: str) -> Argument
     return parser
 
 
-def _add_for_key(commands: Commands, name: str, run: Run, text: str) -> ArgumentParser:
+def _add_for_key(commands: Commands, name: str, run: str, text: str) -> ArgumentParser:
     parser = _add_for_map(commands, name, run, text)
     parser.add_argument("key", type=_key, metavar="KEY", help="any text that is not empty")
     return parser
 
 
-def _add_for_prefix(commands: Commands, name: str, run: Run, text: str) -> ArgumentParser:
+def _add_for_prefix(commands: Commands, name: str, run: str, text: str) -> ArgumentParser:
     parser = _add_for_map(commands, name, run, text)
     parser.add_argument(
         "prefix", type=utf8, nargs="?", default="", metavar="PREFIX", help="only keys with it"
@@ -116,7 +109,7 @@ def _key_ttl(text: str) -> float:
 
 
 def _add_lock(commands: Commands) -> None:
-    parser = add_online(commands, "lock", _lock.run, "run a command while holding a lock")
+    parser = add_online(commands, "lock", "_lock:run", "run a command while holding a lock")
     parser.usage = "%(prog)s [OPTIONS] NAME -- COMMAND [ARGUMENT ...]"
     parser.epilog = (
         f"The command gets the fencing token in {TOKEN_VARIABLE}. Exit codes: the command's own;"
@@ -151,7 +144,7 @@ def _wait(text: str) -> float:
 
 
 def _add_call(commands: Commands) -> None:
-    parser = add_client_command(commands, "call", _call.run, "call a command or query of a group")
+    parser = add_client_command(commands, "call", "_call:run", "call a command or query of a group")
     parser.add_argument("group", metavar="GROUP", help=GROUP_HELP)
     parser.add_argument("method", type=utf8, metavar="METHOD", help="the name of the method")
     add_optional(
@@ -164,7 +157,7 @@ def _add_call(commands: Commands) -> None:
 
 
 def _add_sql(commands: Commands) -> None:
-    parser = add_client_command(commands, "sql", _sql.run, "run a read-only query on a database")
+    parser = add_client_command(commands, "sql", "_sql:run", "run a read-only query on a database")
     parser.add_argument("group", metavar="GROUP", help=GROUP_HELP)
     parser.add_argument("query", type=utf8, metavar="QUERY", help="one SQL statement")
     add_optional(

@@ -7,10 +7,6 @@ import re
 from decimal import Decimal
 from typing import Final
 
-from .. import (
-    _node,
-    _objects,
-)
 from .._arguments import (
     Once,
     PerNode,
@@ -48,7 +44,7 @@ def add_commands(commands: Commands) -> None:
 
 
 def _add_create_group(commands: Commands) -> None:
-    create = add_online(commands, "create-group", _node.create_group, "create a named group")
+    create = add_online(commands, "create-group", "_node:create_group", "create a named group")
     create.add_argument("name", metavar="NAME", help="the name of the new group")
     create.add_argument("class_name", metavar="CLASS", help="the name of its Replicated class")
     create.add_argument(
@@ -58,7 +54,10 @@ def _add_create_group(commands: Commands) -> None:
 
 def _add_resize_group(commands: Commands) -> None:
     resize = add_online(
-        commands, "resize-group", _node.resize_group, "increase the replica count of a named group"
+        commands,
+        "resize-group",
+        "_node:resize_group",
+        "increase the replica count of a named group",
     )
     resize.add_argument("name", metavar="NAME", help="the name of the group")
     resize.add_argument(
@@ -68,7 +67,7 @@ def _add_resize_group(commands: Commands) -> None:
 
 def _add_delete_group(commands: Commands) -> None:
     text = "delete a named group on all nodes, including its last copy"
-    delete = add_online(commands, "delete-group", _node.delete_group, text)
+    delete = add_online(commands, "delete-group", "_node:delete_group", text)
     delete.add_argument("name", metavar="NAME", help="the name of the group")
     delete.add_argument("--yes", action="store_true", help="confirm that its data will be lost")
 
@@ -77,7 +76,7 @@ def _add_change_members(commands: Commands) -> None:
     change = add_online(
         commands,
         "change-members",
-        _node.change_members,
+        "_node:change_members",
         "change the membership of a group",
         group_argument(),
     )
@@ -109,7 +108,7 @@ def _add_transfer(commands: Commands) -> None:
     parser = add_online(
         commands,
         "transfer",
-        _node.transfer,
+        "_node:transfer",
         "transfer the leadership of a group",
         group_argument(),
     )
@@ -126,7 +125,7 @@ def _add_snapshot(commands: Commands) -> None:
     add_online(
         commands,
         "snapshot",
-        _node.take_snapshot,
+        "_node:take_snapshot",
         "take a snapshot of a group now",
         group_argument(),
     )
@@ -134,7 +133,10 @@ def _add_snapshot(commands: Commands) -> None:
 
 def _add_upgrade(commands: Commands) -> None:
     parser = add_online(
-        commands, "upgrade", _objects.upgrade, "upgrade groups to the newest version of their class"
+        commands,
+        "upgrade",
+        "_objects:upgrade",
+        "upgrade groups to the newest version of their class",
     )
     parser.add_argument("name", metavar="NAME", nargs="?", help=GROUP_HELP)
     parser.add_argument("--all", action="store_true", help="all groups of the cluster")
@@ -151,7 +153,9 @@ def _add_upgrade(commands: Commands) -> None:
 
 
 def _add_quota(commands: Commands) -> None:
-    parser = add_online(commands, "quota", _objects.quota, "show or set the size limit of a group")
+    parser = add_online(
+        commands, "quota", "_objects:quota", "show or set the size limit of a group"
+    )
     parser.add_argument("name", metavar="NAME", help=GROUP_HELP)
     parser.add_argument(
         "size", metavar="SIZE", nargs="?", type=parse_size, help="500MB, 2GiB, or none"

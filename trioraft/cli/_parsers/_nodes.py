@@ -2,11 +2,6 @@
 
 from __future__ import annotations
 
-from .. import (
-    _admit,
-    _node,
-    _placement,
-)
 from .._arguments import (
     PerNode,
     node_ids,
@@ -26,7 +21,7 @@ def add_commands(commands: Commands) -> None:
 
 def _add_admit(commands: Commands) -> None:
     text = "let a new node join, or list those that wait"
-    parser = add_client_command(commands, "admit", _admit.admit, text)
+    parser = add_client_command(commands, "admit", "_admit:admit", text)
     parser.add_argument("admitted", type=int, nargs="?", metavar="NODE", help="the new node's id")
     parser.add_argument("--cancel", action="store_true", help="withdraw an unused admission")
 
@@ -35,11 +30,14 @@ def _add_placement_commands(commands: Commands) -> None:
     plan = add_online(
         commands,
         "plan",
-        _placement.show_moves,
+        "_placement:show_moves",
         "show which replicas `rebalance` would move, and why",
     )
     rebalance = add_online(
-        commands, "rebalance", _placement.show_moves, "move replicas of named groups between nodes"
+        commands,
+        "rebalance",
+        "_placement:show_moves",
+        "move replicas of named groups between nodes",
     )
     for moving in (plan, rebalance):
         moving.add_argument(
@@ -53,7 +51,7 @@ def _add_placement_commands(commands: Commands) -> None:
     rebalance.add_argument("--wait", action="store_true", help="follow the moves to their end")
 
     text = "move all groups off a node for good, and wait until it may be stopped"
-    retire = add_online(commands, "decommission", _placement.decommission, text)
+    retire = add_online(commands, "decommission", "_placement:decommission", text)
     retire.add_argument("retired", type=int, metavar="NODE", help="the id of that node")
     retire.add_argument("--cancel", action="store_true", help="let the node have groups again")
     retire.add_argument(
@@ -66,13 +64,13 @@ def _add_placement_commands(commands: Commands) -> None:
         add_online(
             commands,
             "forget-node",
-            _placement.forget_node,
+            "_placement:forget_node",
             "forget a node that is permanently gone",
         ),
         add_online(
             commands,
             "forget-store",
-            _placement.forget_store,
+            "_placement:forget_store",
             "let a node rejoin with an empty disk",
         ),
     ):
@@ -86,6 +84,6 @@ def _add_mark_ready(commands: Commands) -> None:
     add_online(
         commands,
         "mark-ready",
-        _node.mark_ready,
+        "_node:mark_ready",
         "let /health/ready pass although a group has not replayed its log",
     )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import os
-from collections.abc import Awaitable, Callable
 from typing import Final, TypeAlias
 
 from ..._discovery import DEFAULT_ADDRESS, FILES
@@ -25,17 +24,16 @@ _NODE_HELP: Final = (
 GROUP_HELP: Final = "the id or name of a group"
 
 Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
-Run: TypeAlias = Callable[[argparse.Namespace], int | Awaitable[int]]
 
 
 def add_command(
     commands: Commands,
     name: str,
-    run: Run,
+    run: str,
     text: str,
     *shared: argparse.ArgumentParser,
 ) -> argparse.ArgumentParser:
-    """Add a command."""
+    """Add a command. `run` names its function in `cli`, as ``module:function``."""
     command = commands.add_parser(
         name,
         parents=shared,
@@ -69,7 +67,7 @@ def connection_options(*names: str) -> argparse.ArgumentParser:
 
 
 def add_online(
-    commands: Commands, name: str, run: Run, text: str, *shared: argparse.ArgumentParser
+    commands: Commands, name: str, run: str, text: str, *shared: argparse.ArgumentParser
 ) -> argparse.ArgumentParser:
     """Add a command that connects to a running node."""
     connection = connection_options("node", "cluster", "certificates")
@@ -78,7 +76,7 @@ def add_online(
 
 
 def add_client_command(
-    commands: Commands, name: str, run: Run, text: str
+    commands: Commands, name: str, run: str, text: str
 ) -> argparse.ArgumentParser:
     """Add a command that has ``--timeout``."""
     parser = add_online(commands, name, run, text)

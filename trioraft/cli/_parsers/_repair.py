@@ -7,14 +7,6 @@ from argparse import ArgumentTypeError
 from contextlib import suppress
 
 from ..._types import GroupId, NodeId
-from ...wire import FLOOR_MAX
-from .. import (
-    _backup,
-    _fsck,
-    _inspect,
-    _recover,
-    _settle,
-)
 from .._arguments import (
     Once,
     PerNode,
@@ -51,7 +43,7 @@ def _add_backup(commands: Commands) -> None:
     parser = add_command(
         commands,
         "backup",
-        _backup.back_up_groups,
+        "_backup:back_up_groups",
         "back up all groups of a cluster to a file, or verify a backup",
         group_filter(),
         connection_options("cluster", "certificates"),
@@ -95,7 +87,7 @@ def _add_restore(commands: Commands) -> None:
     parser = add_command(
         commands,
         "restore",
-        _backup.restore,
+        "_backup:restore",
         "create the data directories of a new cluster from backups",
         group_filter(),
     )
@@ -148,7 +140,7 @@ def _members(text: str) -> tuple[GroupId, list[NodeId]]:
 
 def _add_inspect(commands: Commands) -> None:
     inspect = add_command(
-        commands, "inspect", _inspect.run, "show the contents of a data directory"
+        commands, "inspect", "_inspect:run", "show the contents of a data directory"
     )
     inspect.add_argument("directory", metavar="DIR", type=path_text, help="a node's data directory")
     inspect.add_argument(
@@ -161,7 +153,7 @@ def _add_inspect(commands: Commands) -> None:
 
 
 def _add_fsck(commands: Commands) -> None:
-    fsck = add_command(commands, "fsck", _fsck.run, "verify data directories, and compare them")
+    fsck = add_command(commands, "fsck", "_fsck:run", "verify data directories, and compare them")
     fsck.add_argument(
         "directories",
         metavar="DIR",
@@ -175,7 +167,7 @@ def _add_recover(commands: Commands) -> None:
     recover = add_command(
         commands,
         "recover",
-        _recover.run,
+        "_recover:run",
         "force recovery after the permanent loss of a majority",
         group_filter(),
         connection_options("certificates"),
@@ -225,9 +217,9 @@ def _add_recover(commands: Commands) -> None:
 
 def _add_settle_commands(commands: Commands) -> None:
     text = "list the cluster's transactions and channels that need an operator"
-    add_client_command(commands, "in-doubt", _settle.list_doubts, text)
+    add_client_command(commands, "in-doubt", "_settle:list_doubts", text)
     text = "resolve a transaction or channel that is in doubt"
-    parser = add_client_command(commands, "settle", _settle.settle, text)
+    parser = add_client_command(commands, "settle", "_settle:settle", text)
     parser.add_argument("id", metavar="ID", help="an id from `trioraft in-doubt`")
     parser.add_argument(
         "action",
@@ -254,6 +246,8 @@ def _add_floor_option(parser: argparse.ArgumentParser) -> None:
 
 
 def _floor(text: str) -> int:
+    from ...wire import FLOOR_MAX
+
     with suppress(ValueError):
         if 0 <= (number := int(text)) <= FLOOR_MAX:
             return number

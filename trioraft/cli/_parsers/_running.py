@@ -6,11 +6,7 @@ import difflib
 from argparse import BooleanOptionalAction
 from typing import Final
 
-from ...serve import TOP_KEYS, nearest_key
-from .. import (
-    _dev,
-    _serve,
-)
+from ...serve import TOP_KEYS
 from .._arguments import (
     path_text,
 )
@@ -33,7 +29,7 @@ def add_commands(commands: Commands) -> None:
 
 def _add_dev(commands: Commands) -> None:
     dev = add_command(
-        commands, "dev", _dev.run, "run a local cluster for development, until Ctrl-C"
+        commands, "dev", "_dev:run", "run a local cluster for development, until Ctrl-C"
     )
     dev.add_argument(
         "--nodes",
@@ -70,7 +66,7 @@ def _add_dev(commands: Commands) -> None:
 
 
 def _add_serve(commands: Commands) -> None:
-    parser = add_command(commands, "serve", _serve.serve, "run a node")
+    parser = add_command(commands, "serve", "_serve:serve", "run a node")
     parser.set_defaults(explain_unknown=_explain_unknown)
     parser.allow_abbrev = False  # a new key must not change what a unit file means
     parser.epilog = (
@@ -110,6 +106,8 @@ def _add_serve(commands: Commands) -> None:
 
 def _explain_unknown(words: list[str]) -> str:
     """Suggest a flag. Values are not quoted, because one may be a token."""
+    from ...serve import nearest_key
+
     flag = next((word.partition("=")[0] for word in words if word.startswith("-")), None)
     if flag is None:
         return "serve takes one file, and a flag takes one value: separate several with commas"

@@ -5,10 +5,6 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
-from .. import (
-    _certificate_commands,
-    _completion,
-)
 from .._arguments import (
     Once,
     path,
@@ -38,7 +34,7 @@ def _add_certificates(commands: Commands) -> None:
 def _add_certificate_command(
     commands: Commands, name: str, text: str, days: int = 365
 ) -> argparse.ArgumentParser:
-    command = add_command(commands, name, _certificate_commands.run, text)
+    command = add_command(commands, name, "_certificate_commands:run", text)
     command.add_argument(
         "directory", type=path, metavar="DIR", help="the certificate authority's directory"
     )
@@ -116,4 +112,4 @@ def _add_renew(commands: Commands) -> None:
 def _add_completion(commands: Commands) -> None:
     completion = commands.add_parser("completion", help="print a shell completion script")
     completion.add_argument("shell", choices=("bash", "zsh", "fish"))
-    completion.set_defaults(run=_completion.run)
+    completion.set_defaults(run="_completion:run")

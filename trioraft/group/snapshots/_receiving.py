@@ -23,7 +23,7 @@ Rules:
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, ExitStack
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import attrs
 import trio
@@ -33,7 +33,6 @@ from ..._fairness import yielding_gil
 from ..._types import GroupKey, Member, NodeId, Term
 from ...core import InstallSnapshot
 from ...observe import SnapshotFailed, SnapshotSaved
-from ...storage import SnapshotStorage, SnapshotWriter
 from ...wire import (
     SnapshotAnswer,
     SnapshotBytesError,
@@ -43,6 +42,9 @@ from ...wire import (
     SnapshotReply,
 )
 from .._context import Shared
+
+if TYPE_CHECKING:
+    from ...storage import SnapshotStorage, SnapshotWriter
 
 # These two are in election timeouts.
 _STALL: Final = 5.0

@@ -18,7 +18,7 @@ import inspect
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, Literal, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
 
 import outcome
 import trio
@@ -28,7 +28,6 @@ from ..._fairness import yielding_gil
 from ..._machine import Digest, StateMachine
 from ..._types import EntryId, GroupKey
 from ...sessions import SessionTable, StoredSessions
-from ...storage import SnapshotReader, SnapshotStorage
 from ...wire import (
     SNAPSHOT_TAIL_BYTES,
     SnapshotBytesError,
@@ -36,6 +35,9 @@ from ...wire import (
     SnapshotManifest,
     read_manifest,
 )
+
+if TYPE_CHECKING:
+    from ...storage import SnapshotReader, SnapshotStorage
 
 T = TypeVar("T")
 

@@ -21,7 +21,7 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 
@@ -29,10 +29,12 @@ from ..._errors import CorruptSnapshotError, StorageError, TransportError
 from ..._types import EntryId, Member, Term
 from ...core import Role, SendSnapshot, SnapshotSent
 from ...observe import SnapshotFailed
-from ...storage import SnapshotReader
 from ...wire import SnapshotAnswer, SnapshotPiece, SnapshotReply
 from .._context import SendSnapshotPiece, Shared
 from ._restoring import read_manifest_of
+
+if TYPE_CHECKING:
+    from ...storage import SnapshotReader
 
 # A transfer fails when it has used up `_RETRY_BUDGET` without progress. A failed attempt costs
 # `_ANSWERED` if the target responded, even with "busy", and `_SILENCE` if it did not.
