@@ -25,7 +25,7 @@ from trioraft import (
     query,
 )
 from trioraft.client import connect_node
-from trioraft.group import Waiter
+from trioraft.group import Waiter, driver_of
 from trioraft.manager.service import NodeService
 from trioraft.objects import Call, CallCodec
 from trioraft.transport import Caller
@@ -370,7 +370,7 @@ async def test_calls_beyond_calls_max_are_rejected(autojump_clock: object) -> No
 
 async def test_disconnecting_closes_the_clients_session(autojump_clock: object) -> None:
     def sessions(cluster: Cluster) -> int:
-        return len(cluster.nodes[1].group().driver.applier._sessions._sessions)
+        return len(driver_of(cluster.nodes[1].group()).applier._sessions._sessions)
 
     with trio.fail_after(60):
         async with running_tallies() as cluster:

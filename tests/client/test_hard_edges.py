@@ -21,7 +21,7 @@ from trioraft import (
     VersionError,
 )
 from trioraft.client import connect_node
-from trioraft.group import Waiter, encode_open
+from trioraft.group import Waiter, driver_of, encode_open
 from trioraft.wire import RequestKind
 
 from ..manager.cluster import Cluster
@@ -124,7 +124,7 @@ async def test_a_client_cannot_set_the_session_limit(autojump_clock: object) -> 
                 cluster.nodes[1].group().key, RequestKind.SESSION, encode_open(1), waiter
             )
             await waiter.wait()
-            sessions = (await cluster.leader()).group().driver.applier._sessions._sessions
+            sessions = driver_of((await cluster.leader()).group()).applier._sessions._sessions
             assert len(sessions) == 2
 
 

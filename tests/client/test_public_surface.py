@@ -36,6 +36,7 @@ def test_the_client_imports_only_value_types_from_group() -> None:
     assert imported == {"AppliedEntry", "ReadLevel", "Reset", "StaleRead"}
 
 
+@pytest.mark.filterwarnings("ignore:Cluster.* is deprecated")
 async def test_the_deprecated_members_of_cluster_work(autojump_clock: object) -> None:
     network = trioraft.MemoryNetwork()
     async with (

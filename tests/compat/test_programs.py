@@ -79,6 +79,7 @@ def test_names_and_options_are_kept(commit: str, release: Callable[[str], Path])
     assert {*old["options"]} - {*new["options"]} == set()
 
 
+@pytest.mark.filterwarnings("ignore:Durable.* is deprecated")
 def test_a_storage_may_describe_its_log_by_terms() -> None:
     history = ((0, Configuration.bootstrap({1})),)
     durable = Durable(terms=Terms(runs=[(1, 1), (3, 2)], last_index=4), configurations=history)
@@ -86,6 +87,7 @@ def test_a_storage_may_describe_its_log_by_terms() -> None:
     assert (durable.terms.at(2), durable.configurations) == (1, history)
 
 
+@pytest.mark.filterwarnings("ignore:Memory.* is deprecated")
 async def test_the_old_members_of_a_memory_network() -> None:
     network = tr.MemoryNetwork(codec=False, queue_bytes_max=1 << 20)
     network.set_delay(0.5, source=2)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 import trio.testing
 
@@ -23,6 +24,7 @@ def test_deprecated_members_are_inherited() -> None:
     assert DEPRECATED & vars(RaftGroup).keys() == set()
 
 
+@pytest.mark.filterwarnings("ignore:RaftGroup.* is deprecated")
 async def test_deprecated_members_forward(autojump_clock: trio.testing.MockClock) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):

@@ -18,6 +18,7 @@ from trioraft import (
     PeerRefused,
     RoleChanged,
 )
+from trioraft.group import driver_of
 from trioraft.manager._router import Router
 
 from .cluster import Cluster, Journal, SimNode, eventually, propose_until_done, running_cluster
@@ -326,10 +327,10 @@ async def test_fate_resolves_an_unknown_outcome(
             group = leader.group()
             assert await group.propose("x") == 1
             index = group.status().last_index
-            error = group.fates.unknown("lost", index, group.status().term)
+            error = driver_of(group).outcomes.unknown("lost", index, group.status().term)
             assert await error.fate() == "applied"
-            assert await group.fates.unknown("lost", index, 999).fate() == "dropped"
-            assert await group.fates.unknown("lost").fate() == "unknown"
+            assert await driver_of(group).outcomes.unknown("lost", index, 999).fate() == "dropped"
+            assert await driver_of(group).outcomes.unknown("lost").fate() == "unknown"
 
 
 async def test_a_clean_shutdown_triggers_an_election_without_a_liveness_timeout(

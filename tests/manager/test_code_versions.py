@@ -106,7 +106,7 @@ async def test_a_member_with_an_unknown_version_does_not_block_an_upgrade(thread
             await deploy(cluster, classes, 1, shop(2))
             group = cluster.nodes[1].group()
             await group.machine.order()
-            assert await group.code_versions() == {1: 2, 2: 2, 3: None}
+            assert await calls_of(group.machine).group.code_versions() == {1: 2, 2: 2, 3: None}
             assert await group.machine.upgrade() == 2
 
 

@@ -23,6 +23,7 @@ from trioraft import (
     command,
     query,
 )
+from trioraft.group import driver_of
 
 from .cluster import Cluster, Journal, eventually, running_cluster
 
@@ -278,14 +279,14 @@ async def test_an_error_at_a_deadline_stops_its_group_and_no_other(
     async with running_cluster(groups=2) as cluster:
         with trio.fail_after(100):
             leader = await cluster.leader(1)
-            driver = leader.group(1).driver
+            driver = driver_of(leader.group(1))
 
             def fail(now: int) -> None:
                 raise trioraft.InvariantError("on purpose")
 
             monkeypatch.setattr(driver.patience, "poll", fail)
             monkeypatch.setattr(driver.patience, "next_poll", driver.host.now() + 500)
-            leader.group(1).inbox.wake()
+            driver_of(leader.group(1)).inbox.wake()
             await eventually(lambda: leader.group(1).failure is not None)
             assert await leader.group(2).propose("x") is not None
             assert leader.group(2).failure is None

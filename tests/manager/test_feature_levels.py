@@ -10,6 +10,7 @@ import trio
 
 from trioraft import ChangeRefusedError, GroupConfig, Replicated, VersionError, command, migration
 from trioraft._features import FEATURE_LEVEL
+from trioraft.group import driver_of
 from trioraft.manager import node_report
 from trioraft.objects import Map, calls_of, library_method
 from trioraft.replicated._methods import of_library
@@ -91,7 +92,7 @@ async def test_an_idle_group_rises_with_its_last_node_and_replays_as_before(thre
         await cluster.crash(1, 2, 3)
         await cluster.start()
         for node in cluster.running():
-            await node.group().insist(node.group().read_barrier)
+            await driver_of(node.group()).retries.read(node.group().read_barrier)
             assert node.group().machine.seen == [0, 0, FEATURE_LEVEL]
 
 
@@ -120,18 +121,18 @@ async def test_a_node_that_is_being_added_holds_the_level_back(thread_clock):
         group = cluster.nodes[1].group()
         await group.read_barrier()
         # The last old member is upgraded between the request and the step that takes it.
-        level_of = group.driver.host.level_of
+        level_of = driver_of(group).host.level_of
         async with trio.open_nursery() as nursery:
             nursery.start_soon(lambda: group.change_membership(voters=[1, 2], learners=[3]))
-            original = group.inbox.put_request
+            original = driver_of(group).inbox.put_request
 
             def put_then_upgrade(_inbox, request):
                 is_put = original(request)
-                group.driver.host.level_of = lambda node: 1 if node == 2 else level_of(node)
-                group.driver.requests.levels.propose()
+                driver_of(group).host.level_of = lambda node: 1 if node == 2 else level_of(node)
+                driver_of(group).requests.levels.propose()
                 return is_put
 
-            with patch.object(type(group.inbox), "put_request", put_then_upgrade):
+            with patch.object(type(driver_of(group).inbox), "put_request", put_then_upgrade):
                 await trio.testing.wait_all_tasks_blocked()
         assert await machine(cluster, 1).note() == 0
 
@@ -179,7 +180,9 @@ async def test_an_older_node_that_starts_late_gets_nothing_and_never_votes(threa
                 await group.change_membership(voters=[1, 2])
         assert cluster.nodes[2].group().status().last_index == 0
         await machine(cluster, 1).note()
-        assert "upgrade trioraft there" in group.describe_trouble(group.find_trouble())
+        assert "upgrade trioraft there" in driver_of(group).describe_problem(
+            driver_of(group).find_problem()
+        )
         await cluster.quit(2)
         await cluster.start(2)
         await eventually(lambda: group.status().match[2] > 0)

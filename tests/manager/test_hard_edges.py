@@ -16,7 +16,7 @@ import trioraft
 from trioraft import MemoryNetwork, MemoryStorage, MemoryTransport, MultiRaftConfig, open_manager
 from trioraft._types import EntryId, GroupKey
 from trioraft.core import AppendEntries, AppendEntriesReply, Campaign
-from trioraft.group import RaftGroup
+from trioraft.group import RaftGroup, driver_of
 from trioraft.manager._peers import HeartbeatLink
 from trioraft.storage import DiskCall
 from trioraft.wire import Envelope, PulseKind, PulseLine, RequestKind
@@ -40,9 +40,11 @@ class Caller:
 
 def break_invariant(group: RaftGroup) -> None:
     """Inject a message from a second leader of the same term, which must stop the group."""
-    core = group.driver.core
+    core = driver_of(group).core
     other = core.other_members()[0]
-    group.inbox.put_message(AppendEntries(other, core.me, core.term, EntryId(0, 0), 0, ()))
+    driver_of(group).inbox.put_message(
+        AppendEntries(other, core.me, core.term, EntryId(0, 0), 0, ())
+    )
 
 
 async def leader_and_other(cluster: Cluster) -> tuple[SimNode, SimNode]:
@@ -59,9 +61,9 @@ async def test_callers_get_an_error_when_a_step_fails_midway(
         with trio.fail_after(60):
             group = (await cluster.leader()).group()
             before, after = Caller(), Caller()
-            group.hand_over(RequestKind.COMMAND, b"\x01", before)
+            driver_of(group).submit(RequestKind.COMMAND, b"\x01", before)
             break_invariant(group)
-            group.hand_over(RequestKind.COMMAND, b"\x02", after)
+            driver_of(group).submit(RequestKind.COMMAND, b"\x02", after)
             await eventually(lambda: group.failure is not None)
             assert isinstance(group.failure, trioraft.InvariantError)
             for caller in (before, after):
@@ -79,9 +81,9 @@ async def test_a_failed_write_fails_its_callers_once_with_the_entry_index(
             def fail(*_: Any) -> None:
                 raise trioraft.StorageError("io", "wal", "broken on purpose")
 
-            group.driver.log.write = fail  # type: ignore[method-assign]  # replaced on purpose
+            driver_of(group).log.write = fail  # type: ignore[method-assign]  # replaced on purpose
             caller = Caller()
-            group.hand_over(RequestKind.COMMAND, b"\x01", caller)
+            driver_of(group).submit(RequestKind.COMMAND, b"\x01", caller)
             await eventually(lambda: group.failure is not None)
             (answer,) = caller.answers
             assert isinstance(answer, trioraft.OutcomeUnknownError)
@@ -177,7 +179,7 @@ async def test_MG_12_a_leader_that_fails_during_a_blocking_apply_is_replaced() -
                 leader, _ = await leader_and_other(cluster)
                 group, caller = leader.group(), Caller()
                 Stuck.node_id = leader.node_id
-                group.hand_over(RequestKind.COMMAND, b"\x64slow", caller)
+                driver_of(group).submit(RequestKind.COMMAND, b"\x64slow", caller)
                 await eventually(lambda: group.status().commit_index > group.status().applied_index)
                 break_invariant(group)
                 await eventually(lambda: bool(caller.answers))
@@ -200,7 +202,7 @@ async def test_shutdown_abandons_a_hung_state_machine_thread() -> None:
             with trio.fail_after(30):
                 leader = await cluster.leader()
                 Stuck.node_id = 1
-                leader.group().hand_over(RequestKind.COMMAND, b"\x64slow", Caller())
+                driver_of(leader.group()).submit(RequestKind.COMMAND, b"\x64slow", Caller())
                 await eventually(
                     lambda: (
                         leader.group().status().commit_index > leader.group().status().applied_index
@@ -287,7 +289,7 @@ async def test_a_reattached_follower_counts_toward_the_quorum(
                 one, two = (i for i in cluster.node_ids if i != leader.node_id)
                 await trio.sleep(2 + seed * 0.0171)
                 term = leader.group().status().term
-                inbox = cluster.nodes[one].group().inbox
+                inbox = driver_of(cluster.nodes[one].group()).inbox
                 inbox._events.append(Campaign())
                 inbox.wake()
                 await trio.sleep(20)
@@ -312,7 +314,7 @@ async def test_a_leader_that_stood_still_for_too_long_steps_down_aloud(
             leader, other = await leader_and_other(cluster)
             await leader.group().propose("x")
             await trio.sleep(3)
-            core, key = leader.group().driver.core, leader.group().key
+            core, key = driver_of(leader.group()).core, leader.group().key
             source = core.configuration.member(other.node_id)
             answer = AppendEntriesReply(source, core.me, core.term, core.log.last_index)
             leader.events.seen.clear()
@@ -510,7 +512,7 @@ async def test_a_rejection_is_not_mistaken_for_a_declared_error(
     async with running_cluster(machine=Carefree) as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)
-            leader.group().inbox._events_max = 0
+            driver_of(leader.group()).inbox._events_max = 0
             with pytest.raises(trioraft.BusyError):
                 await other.group().propose("x")
 

@@ -16,7 +16,7 @@ import trio.testing
 from trioraft import MemoryTransport, MultiRaftManager, PeerLiveness, RaftGroup
 from trioraft._types import GroupId, NodeId
 from trioraft.core import Durable, Heartbeat, HeartbeatReply, PreVote
-from trioraft.group import _scheduler as _turn
+from trioraft.group import _scheduler as _turn, driver_of
 from trioraft.group._driver import KEPT_SECONDS, Driver
 from trioraft.manager._hosting import Openings
 from trioraft.manager._ticker import Elections
@@ -52,7 +52,7 @@ def is_spread(cluster: Cluster) -> bool:
 
 def traffic_of(node: SimNode) -> tuple[int, int, int]:
     """Return a node's counts of messages sent, frames sent and log syncs."""
-    transport = node.group(1).driver.host._transport  # type: ignore[attr-defined]  # the real one
+    transport = driver_of(node.group(1)).host._transport  # type: ignore[attr-defined]  # the real one
     peers = transport.statistics().peers.values()
     return (
         sum(peer.messages_sent for peer in peers),
@@ -179,7 +179,7 @@ async def test_MG_2_only_the_stale_group_in_a_batch_gets_a_higher_term_in_respon
             assert stale_term < before[2]
 
             monkeypatch.setattr(MemoryTransport, "send_vote", listen)
-            members = hearer.group(1).driver.core.configuration
+            members = driver_of(hearer.group(1)).core.configuration
             source, target = members.member(leader.node_id), members.member(hearer.node_id)
             commit = hearer.group(1).status().commit_index
             batch = [
@@ -288,7 +288,9 @@ async def test_many_groups_are_opened_in_few_passes_of_the_event_loop(
             passes = await open_all(node.up, in_order=in_order)
             assert count / Openings.AT_ONCE <= passes < count / 4
             await eventually(
-                lambda: all(group.progress()[2] == 2 for group in node.up.groups.values())
+                lambda: all(
+                    driver_of(group).progress()[2] == 2 for group in node.up.groups.values()
+                )
             )
             # Each group has read one entry back, but only the first groups had to wait for the
             # file.
@@ -357,9 +359,11 @@ async def test_a_leader_steps_down_immediately_when_unresponsive_members_campaig
             monkeypatch.setattr(Driver, "send", lambda *_: None)  # only node heartbeats are sent
             with trio.move_on_after(1.25 * E):
                 await group.propose("x")
-            core = group.driver.core
+            core = driver_of(group).core
             assert core.is_steady
             for voter in core.other_voters():
-                group.inbox.put_message(PreVote(voter, core.me, core.term + 1, core.log.last))
+                driver_of(group).inbox.put_message(
+                    PreVote(voter, core.me, core.term + 1, core.log.last)
+                )
             await trio.sleep(0.01 * E)
             assert not group.is_leader

@@ -13,6 +13,7 @@ import trio.testing
 
 import trioraft
 from trioraft import Replicated, command, query
+from trioraft.group import driver_of
 from trioraft.manager import open_manager
 
 from .cluster import Journal, running_cluster
@@ -78,6 +79,7 @@ def in_another_trio(call: Callable[[], Coroutine[Any, Any, Any]]) -> None:
     trio.run(call)
 
 
+@pytest.mark.filterwarnings("ignore:RaftGroup.code_versions is deprecated")
 @pytest.mark.parametrize("way", [step, in_asyncio, in_another_trio])
 async def test_every_public_coroutine_rejects_foreign_callers_with_advice(
     way: Callable[[Callable[[], Coroutine[Any, Any, Any]]], None],
@@ -86,7 +88,7 @@ async def test_every_public_coroutine_rejects_foreign_callers_with_advice(
         with trio.fail_after(60):
             node = await cluster.leader()
             group = node.group()
-            unknown = group.fates.unknown("lost", 9, 9)
+            unknown = driver_of(group).outcomes.unknown("lost", 9, 9)
             machine = cast("Counter", node.machines[1])
             index = await group.read_barrier()
             for owner in (

@@ -7,7 +7,7 @@ import trio
 
 from trioraft import SessionExpiredError, VersionError, WireError
 from trioraft._features import FEATURE_LEVEL
-from trioraft.group import Waiter
+from trioraft.group import Waiter, driver_of
 from trioraft.manager._config import Rights
 from trioraft.manager.service import NodeService
 from trioraft.objects import Call, CallCodec, calls_of
@@ -70,7 +70,7 @@ async def test_a_session_from_before_the_upgrade_has_no_owner(autojump_clock, le
         node = cluster.nodes[2]
         session = await ask(node, "shop", encode_open(1))
         await ask(node, "shop", encode_call(session, 1, 0, NOTE))
-        log = cluster.nodes[leader].group().driver.core.log
+        log = driver_of(cluster.nodes[leader].group()).core.log
         entries = [log.entry_at(index) for index in range(session, log.last_index + 1)]
         assert not any(b"shop" in entry.payload for entry in entries), "old code cannot read that"
         await cluster.quit(3)

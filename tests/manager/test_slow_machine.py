@@ -13,6 +13,7 @@ import trio
 import trio.testing
 
 from trioraft import ApplyContext, BusyError, MachineStuck, OutcomeUnknownError, RaftError
+from trioraft.group import driver_of
 
 from .cluster import Cluster, Journal, eventually, propose_until_done, running_cluster
 
@@ -103,7 +104,9 @@ async def fall_behind(cluster: Cluster, leader: int, behind: int) -> None:
             for n in range(40):
                 nursery.start_soon(group.propose, n)
         await eventually(
-            lambda group=group: group.successors() == sorted({1, 2, 3} - {leader, behind})
+            lambda group=group: (
+                driver_of(group).successors() == sorted({1, 2, 3} - {leader, behind})
+            )
         )  # type: ignore[misc]  # bound now
 
 
@@ -137,8 +140,8 @@ async def test_leadership_is_not_moved_to_a_lagging_state_machine(
                 assert set((await cluster.nodes[1].up.balance_leaders()).values()) == {3}
             await eventually(
                 lambda: (
-                    2 in cluster.nodes[3].group(1).successors()
-                    or 2 in cluster.nodes[1].group(1).successors()
+                    2 in driver_of(cluster.nodes[3].group(1)).successors()
+                    or 2 in driver_of(cluster.nodes[1].group(1)).successors()
                 )
             )
 

@@ -20,6 +20,7 @@ from trioraft import (
     OutcomeUnknownError,
     RaftError,
 )
+from trioraft.group import driver_of
 from trioraft.storage import DiskCall
 
 from .cluster import Cluster, SimNode, eventually, running_cluster
@@ -82,7 +83,7 @@ async def test_calls_time_out_when_the_leader_loses_its_majority(
             await cluster.leader()
             assert await node.group().propose("y") == 1
             await cluster.settle()
-            assert [len(one.group().driver.proposals) for one in cluster.running()] == [0] * 5
+            assert [len(driver_of(one.group()).proposals) for one in cluster.running()] == [0] * 5
 
 
 async def test_calls_time_out_when_the_leader_disk_hangs(

@@ -11,6 +11,7 @@ import trio.testing
 
 import trioraft
 from trioraft import GroupConfig, PeerLiveness, TransferRefusedError
+from trioraft.group import driver_of
 from trioraft.manager._balance import hand_over, plan_balance
 
 from .cluster import Cluster, SimNode, eventually, propose_until_done, running_cluster
@@ -165,7 +166,7 @@ async def test_hand_over_skips_groups_that_another_node_now_leads(
     async with running_cluster() as cluster:
         with trio.fail_after(60):
             leader, (other, _) = await leader_and_others(cluster)
-            assert await hand_over({other.group().driver: None}) == []
+            assert await hand_over({driver_of(other.group()): None}) == []
             await trio.sleep(3)
             assert leader.group().is_leader
 

@@ -13,6 +13,7 @@ import trio.testing
 import trioraft
 from trioraft import ReplicaMismatch
 from trioraft.core._roles import become_follower
+from trioraft.group import driver_of
 
 from .cluster import Cluster, eventually, running_cluster
 
@@ -159,8 +160,8 @@ async def test_a_group_continues_without_a_replica_with_an_implausible_term(
         leader = await cluster.leader()
         await leader.group().propose("before")
         damaged, other = (node for node in cluster.nodes.values() if node is not leader)
-        become_follower(damaged.group().driver.core, 1 << 62, None, 0)
-        damaged.group().inbox.wake()
+        become_follower(driver_of(damaged.group()).core, 1 << 62, None, 0)
+        driver_of(damaged.group()).inbox.wake()
         await eventually(lambda: bool(told(cluster, damaged.node_id)), seconds=60)
         await eventually(lambda: bool(told(cluster, leader.node_id)), seconds=60)
         assert "Replace the replica" in told(cluster, leader.node_id)[0]

@@ -12,6 +12,7 @@ import trio.testing
 
 from trioraft import GroupFailed, MultiRaftConfig, OutcomeUnknownError
 from trioraft.core import AppendEntriesReply
+from trioraft.group import driver_of
 
 from .cluster import Journal, running_cluster
 
@@ -65,7 +66,7 @@ async def test_a_busy_leader_compares_replicas_in_time(
         with trio.fail_after(60):
             leader = await cluster.leader()
             await cluster.settle()
-            agreement, late = leader.group().driver.agreement, list[int]()
+            agreement, late = driver_of(leader.group()).agreement, list[int]()
             work = agreement.work
 
             def watched(now: int) -> None:
@@ -107,8 +108,8 @@ async def test_timely_responses_are_processed_before_caller_timeouts(
                 source = core.configuration.member(others[0])
                 reply = AppendEntriesReply(source, core.me, core.term, core.log.last_index)
                 autojump_clock.jump(0.45)
-                group.inbox.put_message(reply)
-                group.driver.poll(leader.up._parts.node.now())
+                driver_of(group).inbox.put_message(reply)
+                driver_of(group).poll(leader.up._parts.node.now())
             assert answers == [1]
 
 
@@ -122,7 +123,7 @@ async def test_a_failure_at_a_deadline_stops_this_group_and_no_other(
             await trio.sleep(1)
             group = leader.group()
             monkeypatch.setattr(group._core.state, "machine_due", None)
-            group.driver.poll(leader.up._parts.node.now())  # as the clock task does
+            driver_of(group).poll(leader.up._parts.node.now())  # as the clock task does
             assert isinstance(group.failure, TypeError)
             assert len(leader.events.of(GroupFailed)) == 1
             await leader.group(2).propose("y")
@@ -137,7 +138,7 @@ async def test_a_write_that_commits_an_entry_triggers_apply_immediately(
             group = (await cluster.leader()).group()
             await group.propose("x")
             await trio.sleep(3)
-            assert group.driver.core.is_steady
+            assert driver_of(group).core.is_steady
             start = trio.current_time()
             await group.propose("y")
             assert trio.current_time() < start + 0.1

@@ -18,7 +18,7 @@ import trioraft
 from tests.client.kit import connect
 from tests.manager.cluster import Cluster, SimNode, eventually, running_cluster
 from trioraft import ConfigError, GroupConfig, MultiRaftConfig
-from trioraft.group import _applier
+from trioraft.group import _applier, driver_of
 from trioraft.objects import ReplicatedDatabase, command, query
 from trioraft.objects._sqlite import _connection, _store
 from trioraft.testing import TimedCall, find_violation
@@ -404,7 +404,7 @@ async def test_no_caller_has_a_result_before_it_is_stored(
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(call)
                 await trio.to_thread.run_sync(BEGUN.wait, 20)
-                node.group().inbox.wake()
+                driver_of(node.group()).inbox.wake()
                 await trio.testing.wait_all_tasks_blocked()
                 assert answers == []
                 GO_ON.set()

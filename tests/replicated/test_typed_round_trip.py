@@ -25,6 +25,7 @@ from tests.testing.test_typed_values import Coupon, Delivery, Order, State, an_o
 from trioraft import GroupConfig, Replicated, command, query
 from trioraft.cli._backup import back_up
 from trioraft.client import connect_node
+from trioraft.group import driver_of
 from trioraft.testing import RaftCluster, raft_cluster
 
 from .typed_values import annotated_values, assert_same
@@ -106,7 +107,7 @@ async def fill_and_back_up(kind: Any, values: list[Any], file: Path) -> Any:
         await put_all(cluster.object, values)
         for node_id in 1, 2:
             group = cluster._nodes[node_id].manager.get_group(1)
-            await group.insist(group.read_barrier)
+            await driver_of(group).retries.read(group.read_barrier)
             await group.snapshot()
         await cluster.settle()  # node 3 is sent a snapshot
         sent = digest(4)

@@ -19,6 +19,7 @@ from typing import Any, ClassVar, Final, NoReturn, Self, TypeVar, cast
 
 import attrs
 
+from .._deprecation import deprecated_like
 from ..objects import Watch
 from ..replicated import Method, Replicated
 from ._thread import Bridge, HostedIterator
@@ -227,7 +228,8 @@ def _make_class(base: type[Remote], kind: type) -> type[Remote]:
             continue
         found = inspect.getattr_static(kind, name, None)
         if isinstance(found, property):
-            members[name] = property(partial(_read, name), doc=found.__doc__ or "")
+            read = deprecated_like(found.fget, name, partial(_read, name))
+            members[name] = property(read, doc=found.__doc__ or "")
         elif isinstance(found, Method) or inspect.isfunction(found):
             function = found.body.function if isinstance(found, Method) else found
             is_async = isinstance(found, Method) or inspect.iscoroutinefunction(found)
@@ -237,6 +239,7 @@ def _make_class(base: type[Remote], kind: type) -> type[Remote]:
                 forward = _context_forwarder(name)
             else:
                 forward = base._forwarder(name, is_async=is_async, returns_data=returns_data)
+            forward = deprecated_like(function, name, forward)
             members[name] = functools.wraps(function, updated=())(forward)
     for needed, names, fix in base._MISUSES:
         if hasattr(kind, needed):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from .._deprecation import deprecated
 from .._types import Index
 from ._configuration import Configuration
 from ._outline import Outline
@@ -22,10 +23,12 @@ class DeprecatedDurableMembers:
         outline: Outline
 
     @property
+    @deprecated("use `outline`")
     def terms(self) -> Outline:
         return self.outline
 
     @property
+    @deprecated("use `outline.configurations`")
     def configurations(self) -> Sequence[tuple[Index, Configuration]]:
         return self.outline.configurations
 

@@ -34,6 +34,7 @@ from typing import Final, NamedTuple
 
 import attrs
 
+from .._deprecation import warn_deprecated
 from .._errors import InvariantError
 from .._types import NEVER, NOTHING, EntryId, Index, Millis, Term
 from ._configuration import Configuration
@@ -650,6 +651,7 @@ class Durable(DeprecatedDurableMembers):
 
     def __attrs_post_init__(self) -> None:
         if self._terms is not None or self._configurations is not None:
+            warn_deprecated("Durable(terms=, configurations=)", "pass `outline`", callers=2)
             outline = merge_outline(self._terms or self.outline, self._configurations)
             for name, value in (("outline", outline), ("_terms", None), ("_configurations", None)):
                 object.__setattr__(self, name, value)

@@ -7,6 +7,7 @@ import inspect
 import warnings
 from typing import TYPE_CHECKING, Any
 
+from .._deprecation import INTERNAL, deprecated
 from .._types import NodeId
 
 if TYPE_CHECKING:
@@ -46,10 +47,12 @@ class DeprecatedNetworkMembers:
 
         def _conditions_between(self, source: NodeId, target: NodeId) -> Conditions: ...
 
+    @deprecated(INTERNAL)
     def reach(self, source: NodeId, target: NodeId) -> MemoryTransport | None:
         """Return the transport that `source` reaches when it dials `target`, if any."""
         return None if (source, target) in self._cuts else self._nodes.get(target)
 
+    @deprecated("keep the values that you pass to set_delay() and set_loss()")
     def weather(self, source: NodeId, target: NodeId) -> Conditions:
         """Return the delay, jitter and loss that are set from `source` to `target`."""
         return self._conditions_between(source, target)
@@ -62,9 +65,11 @@ class DeprecatedTransportMembers:
 
         def retry_now(self, peer: NodeId) -> None: ...
 
+    @deprecated("use retry_now()")
     def dial_soon(self, peer: NodeId) -> None:
         """The former name of `retry_now`."""
         self.retry_now(peer)
 
+    @deprecated("it does nothing, so remove the call")
     def wake(self) -> None:
         """Do nothing: the transport's tasks now wake up whenever they have work."""

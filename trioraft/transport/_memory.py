@@ -28,6 +28,7 @@ from typing import Final
 import attrs
 import trio
 
+from .._deprecation import warn_deprecated
 from .._types import NodeId
 from .._wakeup import Wakeup
 from ..wire import FRAME_HEADER_SIZE, BodyKind
@@ -37,6 +38,8 @@ from ._deprecated import DeprecatedNetworkMembers, DeprecatedTransportMembers
 from ._server import RpcServer
 from ._tcp import TcpTransport
 from ._tls import Credentials
+
+_QUEUE_BYTES: Final = 32 << 20
 
 _WINDOW_BYTES: Final = 64 << 10
 """A writer blocks while this many bytes are in transit. The last frame may exceed it."""
@@ -159,7 +162,7 @@ class MemoryNetwork(DeprecatedNetworkMembers):
         random: random_module.Random | None = None,
         *,
         codec: bool = True,
-        queue_bytes_max: int = 32 << 20,
+        queue_bytes_max: int = _QUEUE_BYTES,
     ) -> None:
         """
         Args:
@@ -168,6 +171,11 @@ class MemoryNetwork(DeprecatedNetworkMembers):
             queue_bytes_max: deprecated. The queue limit for transports without a
                 `TcpTransportConfig`.
         """
+        if not codec:
+            warn_deprecated("MemoryNetwork(codec=)", "messages are always encoded, so remove it")
+        if queue_bytes_max != _QUEUE_BYTES:
+            advice = "pass a TcpTransportConfig to each MemoryTransport"
+            warn_deprecated("MemoryNetwork(queue_bytes_max=)", advice)
         self.codec, self.queue_bytes_max = codec, queue_bytes_max
         self.random = random if random is not None else random_module.Random(0)
         self._nodes: dict[NodeId, MemoryTransport] = {}

@@ -23,7 +23,7 @@ from tests.manager.cluster import (
     propose_until_done,
     running_cluster,
 )
-from trioraft.group import Driver, Trouble, Waiter
+from trioraft.group import Driver, Trouble, Waiter, driver_of
 from trioraft.manager import group_report, group_rows, node_report
 from trioraft.manager._hosting import Hosting
 from trioraft.manager.admin._inquiry import StoppedMemberProbe
@@ -229,11 +229,11 @@ async def test_a_snapshot_that_fails(autojump_clock: trio.testing.MockClock) -> 
 async def test_a_slow_state_machine_is_reported(autojump_clock: trio.testing.MockClock) -> None:
     async with running_cluster() as cluster:
         leader = await cluster.leader()
-        applier = leader.group().driver.applier
+        applier = driver_of(leader.group()).applier
         applier._paces = (0.2, 0.2)  # seconds for a command
         for _ in range(40):
-            leader.group().hand_over(RequestKind.COMMAND, encode_value("x"), Waiter())
-        leader.group().driver.turn(leader.up._parts.clock.now())
+            driver_of(leader.group()).submit(RequestKind.COMMAND, encode_value("x"), Waiter())
+        driver_of(leader.group()).turn(leader.up._parts.clock.now())
         assert "commands behind, about" in str(leader.group().explain())
 
 

@@ -20,6 +20,7 @@ from tests.manager.cluster import (
     running_cluster,
     slow,
 )
+from trioraft.group import driver_of
 from trioraft.manager import node_report, why_not_ready
 from trioraft.manager.admin._startup import STALL_TIMEOUTS
 
@@ -194,7 +195,7 @@ async def test_a_group_without_a_quorum_does_not_block_the_release_that_repairs_
         await propose(cluster, "old")
         await cluster.quit(3)
         for other in (1, 2):
-            await cluster.nodes[other].group().driver.stop()
+            await driver_of(cluster.nodes[other].group()).stop()
         cluster.machine = CannotApply
         await cluster.start(3)
         assert not await is_ever_ready(node, STALL_TIMEOUTS - 1)

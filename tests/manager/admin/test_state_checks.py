@@ -15,7 +15,7 @@ import trio.testing
 
 import trioraft
 from tests.manager.cluster import Cluster, SimNode, eventually, running_cluster
-from trioraft.group import StateCheck
+from trioraft.group import StateCheck, driver_of
 from trioraft.manager import node_report
 from trioraft.manager.admin._checker import StateChecker
 from trioraft.manager.admin._monitor import HealthMonitor
@@ -114,7 +114,7 @@ async def test_a_large_state_is_checked_without_delaying_small_ones(
         await large.fill(20_000)
         await large.put("set")
         await eventually(lambda: bool(node.group().status().warnings))
-        assert node.group().driver.state_check.size_class == 2
+        assert driver_of(node.group()).state_check.size_class == 2
         node.up._parts.hosting.checker._queues[2].charge(10)  # as a state of some hundred MB would
         await large.put("good")
         await small.put("set")
@@ -187,7 +187,7 @@ async def test_a_hung_save_does_not_delay_other_groups(
         try:
             (node, hanging), (_, other) = await started(cluster), await started(cluster, 2)
             await hanging.put("good")
-            await eventually(lambda: node.group().driver.state_check.is_running)
+            await eventually(lambda: driver_of(node.group()).state_check.is_running)
             await other.put("text")
             await eventually(lambda: bool(node.group(2).status().warnings), 10_000)
         finally:
@@ -235,6 +235,6 @@ async def test_idle_groups_are_not_checked_even_with_a_warning(
                 patch.setattr(owner, name, lambda _, name=name: calls.append(name))
             await trio.sleep(30)
         assert calls == []
-        assert node.group().driver._nursery is None
+        assert driver_of(node.group())._nursery is None
         assert problems_of(node) == "Group 1 needs attention. One thing."
         assert node_report(node.up)["troubled"][0]["warnings"] == ["one thing", "another thing"]
