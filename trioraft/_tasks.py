@@ -1,4 +1,6 @@
-"""Helpers for ``async with`` blocks: a background task, and who is inside the block."""
+"""Helpers for ``async with`` blocks: a background task, who is inside the block, and the error that
+it raises.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +23,30 @@ def current_caller() -> object:
     """Return the current task, or what it stands in for."""
     task, (stand_in, caller) = trio.lowlevel.current_task(), _acting_for.get()
     return caller if stand_in is task else task  # child tasks inherit the variable
+
+
+def without_cancelled(error: BaseException) -> BaseException | None:
+    """Strip `trio.Cancelled` from an exception or group. Return None if nothing is left."""
+    if isinstance(error, BaseExceptionGroup):
+        return error.split(trio.Cancelled)[1]
+    return None if isinstance(error, trio.Cancelled) else error
+
+
+def first_error(error: BaseException) -> BaseException:
+    """Return the first exception in nested groups. A cancellation counts only if there is nothing
+    else.
+    """
+    error = without_cancelled(error) or error
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return error
+
+
+def sole_error(error: BaseException) -> BaseException:
+    """Remove the groups around a single exception. A group of several is returned as it is."""
+    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+        error = error.exceptions[0]
+    return error
 
 
 async def _run_within(scope: trio.CancelScope, task: Callable[[], Awaitable[None]]) -> None:
@@ -46,9 +72,7 @@ async def beside(task: Callable[[], Awaitable[None]]) -> AsyncIterator[None]:
             scope.cancel()
     except BaseExceptionGroup as group:
         # Ctrl-C may have hit the task, in which case the block was only cancelled.
-        failure: BaseException | None = group.split(trio.Cancelled)[1]
-        while isinstance(failure, BaseExceptionGroup):
-            failure = failure.exceptions[0]
-        error = failure or error or group
+        failure = without_cancelled(group)
+        error = first_error(failure) if failure else error or group
     if error is not None:
         raise error

@@ -30,7 +30,7 @@ import trio
 
 from .._errors import BusyError, OutcomeUnknownError, TransportError, explain
 from .._fairness import yielding_gil
-from .._tasks import act_for
+from .._tasks import act_for, without_cancelled
 
 _log = logging.getLogger("trioraft.bridge")
 
@@ -61,13 +61,6 @@ class Result(NamedTuple):
             raise self.error
         finally:
             del self  # avoid a reference cycle through the traceback
-
-
-def without_cancelled(error: BaseException) -> BaseException | None:
-    """Strip `trio.Cancelled` from an exception or group. Return None if nothing is left."""
-    if isinstance(error, BaseExceptionGroup):
-        return error.split(trio.Cancelled)[1]
-    return None if isinstance(error, trio.Cancelled) else error
 
 
 Reply = Callable[[Result], object]

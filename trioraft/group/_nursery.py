@@ -8,10 +8,11 @@ host task is named ``trioraft group 7``, and a child ``trioraft group 7: take sn
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol, TypeAlias, cast
 
 import trio
 
+from .._tasks import first_error
 from .._types import GroupId
 
 Work: TypeAlias = Callable[..., Awaitable[None]]
@@ -83,12 +84,6 @@ class GroupNursery:
                     raise
                 self._on_idle()
         except* Exception as errors:  # noqa: BLE001  # a failed task stops only this group
-            self._on_error(_first(errors))
+            self._on_error(cast("Exception", first_error(errors)))
         finally:
             self._closed.set()
-
-
-def _first(errors: Exception) -> Exception:
-    while isinstance(errors, ExceptionGroup):
-        errors = errors.exceptions[0]
-    return errors

@@ -20,6 +20,7 @@ import attrs
 import trio
 
 from .._errors import ConfigError, check_flag, check_kind, checked_node, repr_of
+from .._tasks import first_error, without_cancelled
 from .._types import GroupId, NodeId
 from ..core import GroupConfig, PeerDown, PeerUp
 from ..group import make_tracing
@@ -443,8 +444,8 @@ async def open_manager(
             await runtime.announce_shutdown()
             providers.cancel_scope.cancel()
     except BaseExceptionGroup as errors:
-        if body_error is None or _is_cancellation(body_error):
-            raise _first_error(errors)  # noqa: B904  # keep the error's own cause
+        if body_error is None or without_cancelled(body_error) is None:
+            raise first_error(errors)  # noqa: B904  # keep the error's own cause
     finally:
         with trio.CancelScope(shield=True):
             await storage.aclose()
@@ -485,24 +486,6 @@ class _Arguments(TypedDict):
     placement: NotRequired[PlacementConfig | None]
     join: NotRequired[str | Sequence[str] | None]
     admit_by_certificate: NotRequired[bool]
-
-
-def _is_cancellation(error: BaseException) -> bool:
-    """Return whether an error consists only of `Cancelled`, possibly in exception groups, as raised
-    by a cancelled block that ran its own tasks.
-    """
-    if isinstance(error, BaseExceptionGroup):
-        return error.split(trio.Cancelled)[1] is None
-    return isinstance(error, trio.Cancelled)
-
-
-def _first_error(errors: BaseExceptionGroup[BaseException]) -> BaseException:
-    """Return the first error other than a cancellation. Users never see an exception group."""
-    cancelled, others = errors.split(trio.Cancelled)
-    error: BaseException = others or cancelled or errors
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    return error
 
 
 def _check_part(name: str, part: object, method: str, example: str) -> None:

@@ -16,6 +16,7 @@ import trio
 
 from .._errors import ConfigError
 from .._platform import require_posix_files
+from .._tasks import sole_error
 from ..manager import MultiRaftManager, why_not_live
 from ._config import NodeConfig
 from ._logs import configure_logging
@@ -52,9 +53,7 @@ def run_node(config: NodeConfig, *, watch_stdin: bool = False) -> None:
     try:
         trio.run(_run, config, watch_stdin)
     except BaseExceptionGroup as errors:
-        if len(errors.exceptions) > 1:
-            raise
-        error = errors.exceptions[0]  # the node's own, wrapped only by our nursery
+        error = sole_error(errors)  # the node's own, wrapped only by our nursery
     else:
         return
     raise error

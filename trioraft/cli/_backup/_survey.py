@@ -11,6 +11,7 @@ from typing import Final, TypeAlias, cast
 import trio
 
 from ..._errors import NotAllowedError, RaftError, TransportError
+from ..._tasks import first_error
 from ..._types import GroupId, NodeId
 from ...client import Connection
 from .._connect import Report
@@ -32,11 +33,9 @@ async def open_tasks() -> AsyncIterator[trio.Nursery]:
         errors, others = group.split(Exception)
         if errors is None or others is not None:
             raise
-        error: Exception = errors
+        error = first_error(errors)
     else:
         return
-    while isinstance(error, ExceptionGroup):
-        error = error.exceptions[0]
     raise error
 
 

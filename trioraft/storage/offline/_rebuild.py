@@ -30,6 +30,7 @@ import trio
 
 from ..._errors import StorageError
 from ..._paths import StrPath
+from ..._tasks import first_error
 from ..._types import RANDOM_INCARNATION_MIN, GroupId, GroupKey, Index, Member, NodeId
 from ...core import Configuration
 from ...wire import (
@@ -93,10 +94,8 @@ async def at_work(
     finally:
         with trio.CancelScope(shield=True):
             await storage.aclose()
-    while isinstance(problem, BaseExceptionGroup):
-        problem = problem.exceptions[0]
     if problem is not None:
-        raise problem
+        raise first_error(problem)
 
 
 def draw_incarnation(newest: int, randbelow: Callable[[int], int]) -> int:

@@ -25,6 +25,7 @@ import trio
 import trio.testing
 
 from ..._errors import ConfigError
+from ..._tasks import sole_error
 from ...core import GroupConfig
 from ...replicated import Replicated
 from .._timeline import RECORD, page_path
@@ -257,9 +258,7 @@ class _Runs:
         except (KeyboardInterrupt, SystemExit):
             raise
         except BaseException as error:  # noqa: BLE001, ASYNC103  # re-raised by the caller
-            while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
-                error = error.exceptions[0]
-            self._error = error
+            self._error = sole_error(error)
         self._note(time.perf_counter() - begun)
         if self._error is None or self.cluster is None:
             return None if self._error is None else _Failure(self._error, ())
