@@ -10,7 +10,13 @@ from typing import Final, TypeVar, cast
 
 import trio
 
-from .._errors import GroupNotFoundError, NotLeaderError, OutcomeUnknownError, VersionError
+from .._errors import (
+    FeatureLevelError,
+    GroupNotFoundError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    VersionError,
+)
 from .._types import GroupId
 from ..client import check_target, identify
 from ..replicated import Replicated
@@ -69,7 +75,7 @@ async def open_object(
                 group_id, kind if is_same else cast(type[T], type(name, (kind,), {}))
             )
         except VersionError as error:
-            if is_same or kind is Replicated or "feature level" in str(error):
+            if is_same or kind is Replicated or isinstance(error, FeatureLevelError):
                 raise
             text = f"group {group} is a {name}, and this command needs a {kind.__name__}"
             raise CommandError(f"{text} ({error})", EXIT_UNUSABLE, error) from None

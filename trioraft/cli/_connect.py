@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from .._discovery import FILES, Target, discover, split_addresses
-from .._errors import ConfigError, GroupNotFoundError, RaftError, TransportError
+from .._errors import ConfigError, GroupNotFoundError, RaftError, RejectedError, TransportError
 from .._paths import absolute_path
 from .._types import DIRECTORY, GroupId, NodeId
 from ..client import Cluster, Connection, connect as connect_cluster, connect_node
@@ -243,6 +243,6 @@ def with_advice(error: RaftError, address: str = "--node") -> str:
     if not isinstance(error, TransportError):
         return str(error)
     # A client of the whole cluster reports "away" whatever the reasons of the single nodes are.
-    if error.kind == "away" and "rejected by" in str(error):
+    if error.kind == "away" and isinstance(error, RejectedError):
         return f"{error}; check --certificates and --cluster"
     return f"{error}{_ADVICE.get(error.kind, '').format(address)}"

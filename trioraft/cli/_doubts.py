@@ -15,7 +15,7 @@ from typing import Any, Final
 import attrs
 import trio
 
-from .._errors import BusyError, GroupNotFoundError, NotAllowedError, RaftError
+from .._errors import BusyError, GroupNotFoundError, NotAllowedError, RaftError, UnknownMethodError
 from .._types import GroupId, NodeId
 from ._connect import Nodes, Report
 
@@ -109,7 +109,7 @@ class Survey:
                 raise
             except RaftError as error:
                 self._nodes.remove(node_id)
-                if "knows no method" not in str(error):  # an older node has nothing in doubt
+                if not isinstance(error, UnknownMethodError):  # an older node has nothing in doubt
                     self.missed[node_id] = str(error)
         return rows
 
