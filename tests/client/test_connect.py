@@ -307,7 +307,7 @@ async def test_rights_restrict_commands_queries_and_groups(autojump_clock: objec
     def allowed(service: NodeService, name: str, kind: RequestKind, group_id: int = 1) -> bool:
         waiter = Waiter()
         payload = b"\x81\x01" if kind is RequestKind.QUERY else put
-        group = service._manager.groups[1].key._replace(group_id=group_id)
+        group = cluster.nodes[1].up.groups[1].key._replace(group_id=group_id)
         service.ask(Caller("x", name), Ask(1, group, kind, payload), waiter)
         return not isinstance(waiter._error, NotAllowedError)
 
