@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -100,3 +101,16 @@ async def test_a_backup_neither_replaces_nor_follows_a_symlink(tmp_path: Path) -
             assert ran.code != 0
     assert (tmp_path / "dangling").is_symlink()
     assert (tmp_path / "other").read_bytes() == b""
+
+
+def test_the_help_lists_each_command_once_under_its_task() -> None:
+    ran = run("--help")
+    sections = {
+        title: re.findall(r"^  ([a-z][\w-]*)\s+[a-z]", lines, re.MULTILINE)
+        for title, lines in re.findall(r"^([a-z, ]+):\n((?: .*\n)+)", ran.out, re.MULTILINE)
+    }
+    (commands,) = [action.choices for action in _parser()._actions if action.choices]
+    assert sorted(name for names in sections.values() for name in names) == sorted(commands)
+    assert sections["run nodes"] == ["dev", "serve"]
+    assert "put" in sections["use replicated objects"]
+    assert "--version" in ran.out

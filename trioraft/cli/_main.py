@@ -38,7 +38,7 @@ from ._output import (
     print_error,
     progress,
 )
-from ._parsers import EXIT_CODES_HELP, TASKS
+from ._parsers import EXIT_CODES_HELP, TASKS, Commands
 
 _NOT_REACHED: Final = (
     ConfigError,
@@ -167,14 +167,33 @@ class _ShowVersion(argparse.Action):
         parser.exit(finish(namespace, document, [text]))
 
 
+class _MainParser(_Parser):
+    """The top-level parser. Its help groups the commands by task."""
+
+    def __init__(self) -> None:
+        common = argparse.ArgumentParser(add_help=False)
+        common.add_argument("--version", action=_ShowVersion, nargs=0, help="print the version")
+        super().__init__(prog="trioraft", parents=[common])
+        commands: Commands = self.add_subparsers(
+            required=True, metavar="COMMAND", dest="command", parser_class=_Parser
+        )
+        # argparse groups only arguments, so the help comes from a parser with one per command.
+        self._overview = argparse.ArgumentParser(
+            usage="trioraft [-h] [--version] COMMAND ...",
+            description="Run, use and operate a trioraft cluster, and check its data directories."
+            " `trioraft COMMAND --help` shows the arguments of a command.",
+            epilog=EXIT_CODES_HELP,
+            parents=[common],
+        )
+        for title, task in TASKS.items():
+            section, first = self._overview.add_argument_group(title), len(commands.choices)
+            task.add_commands(commands)
+            for name, command in list(commands.choices.items())[first:]:
+                section.add_argument(name, help=command.description)
+
+    def format_help(self) -> str:
+        return self._overview.format_help()
+
+
 def _parser() -> argparse.ArgumentParser:
-    parser = _Parser(
-        prog="trioraft",
-        description="Run, use and operate a trioraft cluster, and check its data directories.",
-        epilog=EXIT_CODES_HELP,
-    )
-    parser.add_argument("--version", action=_ShowVersion, nargs=0, help="print the version")
-    commands = parser.add_subparsers(required=True, metavar="COMMAND", dest="command")
-    for task in TASKS:
-        task.add_commands(commands)
-    return parser
+    return _MainParser()

@@ -23,7 +23,8 @@ def add_commands(commands: Commands) -> None:
 
 
 def _add_certificates(commands: Commands) -> None:
-    certificates = commands.add_parser("certificates", help="create and renew TLS certificates")
+    text = "create and renew TLS certificates"
+    certificates = commands.add_parser("certificates", help=text, description=text)
     below = certificates.add_subparsers(required=True, metavar="COMMAND", dest="command")
     _add_authority(below)
     _add_node_certificate(below)
@@ -110,6 +111,7 @@ def _add_renew(commands: Commands) -> None:
 
 
 def _add_completion(commands: Commands) -> None:
-    completion = commands.add_parser("completion", help="print a shell completion script")
+    text = "print a shell completion script"
+    completion = commands.add_parser("completion", help=text, description=text)
     completion.add_argument("shell", choices=("bash", "zsh", "fish"))
     completion.set_defaults(run="_completion:run")
