@@ -50,6 +50,7 @@ leader's node. The router there submits it with a `RemoteToken`, which sends the
   `placement/`: named groups. `courier/`: timers, messages and transactions across groups.
 """
 
+from .._types import DIRECTORY as DIRECTORY
 from ..client import PlacedGroup as PlacedGroup, PlannedMove as PlannedMove
 from ._certificates import read_certificates as read_certificates
 from ._config import (
@@ -73,6 +74,5 @@ from ._reporting import (
 )
 from .admin._monitor import RecordedEvent as RecordedEvent
 from .admin._report import ROWS_MAX as ROWS_MAX
-from .placement._directory import DIRECTORY as DIRECTORY
 from .placement._replay import replay_names as replay_names
 from .placement._restore import DirectoryCopy as DirectoryCopy

@@ -26,14 +26,14 @@ from .._errors import (
     checked_node,
     name_nodes,
 )
-from .._types import NodeId
+from .._types import DIRECTORY, NodeId
 from ..group import RaftGroup, driver_of
 from ..transport import Caller, check_distinct
 from ._address_book import AddressBook, checked_address, is_local
 from ._config import NodeContext
 from ._peers import Peers
 from ._replicas import LocalReplicas
-from .placement._directory import DIRECTORY, ZONES_VERSION, Directory
+from .placement._directory import ZONES_VERSION, Directory
 
 if TYPE_CHECKING:
     from ._joiner import Joiner

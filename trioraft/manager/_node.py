@@ -22,7 +22,7 @@ from .._errors import (
     EntryTooLargeError,
     GroupStoppedError,
 )
-from .._types import GroupId, GroupKey, Millis, NodeId
+from .._types import DIRECTORY, GroupId, GroupKey, Millis, NodeId
 from ..core import (
     TrimMemory,
 )
@@ -49,7 +49,7 @@ from ._snapshot_traffic import NodeSnapshotTraffic
 from ._ticker import DeadlineQueue, LoopWatch
 from ._versions import CodeVersions
 from .admin._monitor import HealthMonitor
-from .placement._directory import DIRECTORY, Directory
+from .placement._directory import Directory
 
 
 class Node:

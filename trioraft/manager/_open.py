@@ -21,7 +21,7 @@ import trio
 
 from .._errors import ConfigError, check_flag, check_kind, checked_node, repr_of
 from .._tasks import first_error, without_cancelled
-from .._types import GroupId, NodeId
+from .._types import DIRECTORY, GroupId, NodeId
 from ..core import GroupConfig, PeerDown, PeerUp
 from ..group import make_tracing
 from ..observe import Announcer, Counters, Instrument
@@ -71,7 +71,6 @@ from .admin._census import Census
 from .admin._monitor import HealthMonitor
 from .admin._usage import GroupUsage
 from .courier import Couriers
-from .placement._directory import DIRECTORY
 from .placement._local import LocalDirectory
 from .placement._placement import Placement
 from .service import NodeService

@@ -25,14 +25,14 @@ from typing import Final, cast
 import attrs
 import trio
 
-from ..._types import GroupId, NodeId
+from ..._types import DIRECTORY, GroupId, NodeId
 from ...client import PLACED_IDS
 from ...group import Trouble
 from ...wire import FAULTS_MAX, NO_GROUP, Envelope, ReplicaFaults
 from .._config import NodeContext
 from .._hosting import Hosting, classes_of
 from .._peers import Peers
-from ..placement._directory import DIRECTORY, Directory
+from ..placement._directory import Directory
 from ._monitor import GroupProblem, HealthMonitor
 from ._zones import Exposures
 

@@ -17,11 +17,10 @@ from typing import Final
 import trio
 
 from ..._errors import RaftError
-from ..._types import EntryId, GroupId, Index
+from ..._types import DIRECTORY, EntryId, GroupId, Index
 from ...observe import Event, Instrument, RoleChanged, SnapshotSaved
 from .._config import NodeContext
 from .._hosting import Hosting
-from ..placement._directory import DIRECTORY
 from ._monitor import HealthMonitor
 
 TOP: Final = 5

@@ -9,10 +9,10 @@ from typing import Final
 
 import trio
 
-from ..._types import GroupId
+from ..._types import DIRECTORY, GroupId
 from ...client import PLACED_IDS
 from ...group import Driver
-from ..placement._directory import DIRECTORY, Directory
+from ..placement._directory import Directory
 from ..placement._exposure import Exposure, exposed_groups
 from ..placement._layout import Layout
 from ._monitor import REPORT_AGE_MAX

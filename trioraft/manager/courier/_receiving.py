@@ -13,14 +13,13 @@ from ..._errors import (
     VersionError,
     WireError,
 )
-from ..._types import GroupId
+from ..._types import DIRECTORY, GroupId
 from ...group import driver_of
 from ...replicated import Replicated, encode_library_error
 from ...replicated.exchange import MessageFailure, check_exchange, size_of
 from ...sessions import Waiter
 from ...wire import decode_value, encode_value
 from .._parts import NodeParts
-from ..placement._directory import DIRECTORY
 from ._checking import Checker
 from ._replica import BATCH_MAX, Replica
 

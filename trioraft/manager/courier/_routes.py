@@ -11,12 +11,12 @@ from weakref import WeakValueDictionary
 import trio
 
 from ..._errors import ConfigError, GroupNotFoundError, NotReplicatedError, RaftError
-from ..._types import GroupId
+from ..._types import DIRECTORY, GroupId
 from ...client import ConnectionPool, RemoteGroup, Route, is_named, locate
 from ...transport import Service
 from .._calling import start_pool
 from .._parts import NodeParts
-from ..placement._directory import DIRECTORY, Directory
+from ..placement._directory import Directory
 
 _KEPT_MAX: Final = 4096
 _CALLS_MAX: Final = 128

@@ -26,7 +26,7 @@ from ..._errors import (
     check_flag,
     repr_of,
 )
-from ..._types import GroupId, NodeId
+from ..._types import DIRECTORY, GroupId, NodeId
 from ...client import (
     PLACED_IDS,
     STALL_SECONDS,
@@ -37,7 +37,7 @@ from ...client import (
 )
 from .._config import PlacementConfig
 from .._parts import NodeParts
-from ._directory import DIRECTORY, Directory
+from ._directory import Directory
 from ._progress import MOVES_MAX, blocked_move, remaining_moves, why_nothing_moves, why_voter_stays
 
 GROUPS_MAX: Final = 1000

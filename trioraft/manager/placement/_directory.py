@@ -33,7 +33,7 @@ from hashlib import blake2b
 from typing import Final, NotRequired, TypeAlias, TypedDict
 
 from ..._errors import GroupExistsError, GroupNotFoundError, PlacementError
-from ..._types import DIRECTORY as DIRECTORY, GroupId, NodeId  # noqa: PLC0414
+from ..._types import DIRECTORY, GroupId, NodeId
 from ...client import PlacedGroup
 from ...replicated import Replicated, command
 from ._layout import Layout, Location

@@ -7,8 +7,8 @@ from functools import cache
 from typing import NamedTuple
 
 from ..._errors import name_nodes
-from ..._types import GroupId, NodeId
-from ._directory import DIRECTORY, Directory, joiners
+from ..._types import DIRECTORY, GroupId, NodeId
+from ._directory import Directory, joiners
 from ._layout import Layout, Level
 
 

@@ -9,11 +9,10 @@ from typing import Final
 import trio
 
 from ..._errors import RaftError
-from ..._types import GroupKey, NodeId
+from ..._types import DIRECTORY, GroupKey, NodeId
 from ...client import connect_peer
 from .._parts import NodeParts
 from .._replicas import check_incarnation
-from ._directory import DIRECTORY
 
 _ASK_SECONDS: Final = 3.0
 

@@ -17,11 +17,11 @@ from typing import Final, cast
 import trio
 
 from ..._errors import RaftError, explain
-from ..._types import GroupId
+from ..._types import DIRECTORY, GroupId
 from ...group import Driver, RaftGroup
 from .._balance import hand_over, plan_balance
 from .._parts import NodeParts
-from ._directory import DIRECTORY, ZONES_VERSION, Directory
+from ._directory import ZONES_VERSION, Directory
 
 _log = logging.getLogger("trioraft.node")
 

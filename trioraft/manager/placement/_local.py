@@ -7,13 +7,13 @@ from typing import cast
 import trio
 
 from ..._errors import GroupStoppedError, NotLeaderError, OutcomeUnknownError
-from ..._types import GroupId, NodeId
+from ..._types import DIRECTORY, GroupId, NodeId
 from ...client import PLACED_IDS
 from ...group import RaftGroup, driver_of
 from .._config import NodeContext
 from .._hosting import Hosting
 from .._peers import Peers
-from ._directory import DIRECTORY, Directory
+from ._directory import Directory
 
 
 class LocalDirectory:

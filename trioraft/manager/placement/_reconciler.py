@@ -37,7 +37,7 @@ from ..._errors import (
     VersionError,
     explain,
 )
-from ..._types import GroupId, GroupKey
+from ..._types import DIRECTORY, GroupId, GroupKey
 from ...client import PLACED_IDS
 from ...core import Campaign
 from ...group import RaftGroup, driver_of
@@ -47,7 +47,7 @@ from ...sessions import Waiter
 from ...wire import RequestKind
 from .._config import PlacementConfig
 from .._parts import NodeParts
-from ._directory import DIRECTORY, DIRECTORY_CLASS, Change, Directory, GroupRow, Mark
+from ._directory import DIRECTORY_CLASS, Change, Directory, GroupRow, Mark
 from ._directory_leader import DirectoryLeader
 from ._incarnation import directory_key
 from ._labels import Labels

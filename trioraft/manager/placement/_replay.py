@@ -10,12 +10,12 @@ from itertools import chain
 
 from ..._errors import WireError, explain
 from ..._machine import ApplyContext
-from ..._types import GroupId
+from ..._types import DIRECTORY, GroupId
 from ...core import Entry, EntryKind
 from ...replicated import CallCodec, calls_of
 from ...sessions import SessionTable
 from ...wire import SnapshotDecoder, boundary_in, original
-from ._directory import DIRECTORY, Directory
+from ._directory import Directory
 
 
 def replay_names(snapshot: bytes, entries: Iterable[Entry]) -> dict[str, GroupId]:

@@ -12,13 +12,13 @@ from typing import Any, Final
 
 from ..._errors import InvariantError
 from ..._machine import ApplyContext
-from ..._types import EntryId, GroupId, GroupKey, NodeId
+from ..._types import DIRECTORY, EntryId, GroupId, GroupKey, NodeId
 from ...client import PlacedGroup
 from ...core import Configuration, Entry
 from ...replicated import Call
 from ...sessions import SessionTable
 from ...wire import SnapshotEncoder
-from ._directory import DIRECTORY, Directory
+from ._directory import Directory
 from ._replay import reading_directory, replay_directory
 
 

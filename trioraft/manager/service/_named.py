@@ -10,11 +10,11 @@ import attrs
 import trio
 
 from ..._errors import ConfigError, RaftError, repr_of
-from ..._types import GroupId, NodeId
+from ..._types import DIRECTORY, GroupId, NodeId
 from ...client import CONFIRM_TIMEOUT, PlacedGroup, Progress, check_target
 from ...group import driver_of
 from .._operations import Operations
-from ..placement._directory import DIRECTORY, Directory
+from ..placement._directory import Directory
 from ._arguments import check_node_id
 
 NAMES_MAX: Final = 1000

@@ -15,12 +15,11 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from ..._errors import WireError
-from ..._types import GroupId
+from ..._types import DIRECTORY, GroupId
 from ...replicated import QUERY_STEP, Call, CallCodec
 from ...replicated.exchange import PREFIX
 from ...wire import decode_value, encode_value
 from .._config import Right
-from ..placement._directory import DIRECTORY
 
 _BEGIN: Final = f"{PREFIX}begin"
 _DELIVER: Final = f"{PREFIX}deliver"

@@ -26,7 +26,7 @@ from ..._errors import (
     UnknownMethodError,
     repr_of,
 )
-from ..._types import GroupKey, NodeId
+from ..._types import DIRECTORY, GroupKey, NodeId
 from ...group import RaftGroup, driver_of
 from ...replicated import check_call
 from ...sessions import (
@@ -44,7 +44,6 @@ from ...wire import Ask, RequestKind
 from .._calling import Relay
 from .._config import Right, Rights
 from .._operations import Operations
-from ..placement._directory import DIRECTORY
 from . import _plans
 from ._access import Access, covers
 from ._arguments import object_of, recreated_error
