@@ -7,14 +7,14 @@ import os
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
+from tests import progress
+
 ROOT = Path(__file__).parent.parent
-SECONDS = 60
 
 
 class Terminal:
@@ -45,7 +45,7 @@ class Terminal:
     def run(self, *arguments: str) -> str:
         """Run Python, which must succeed, and return its output."""
         process = self.start(*arguments)
-        output = process.communicate(timeout=SECONDS)[0]
+        output = progress.communicate(process)[0]
         assert process.returncode == 0, output
         return output
 
@@ -64,7 +64,7 @@ class Dev:
         self.nodes = {node["node"]: node for node in self.ready["nodes"]}
 
     def expect(self, event: str) -> dict[str, Any]:
-        document = json.loads(self.process.stdout.readline())
+        document = json.loads(progress.read_line(self.process))
         assert document["event"] == event
         return document
 
@@ -73,13 +73,6 @@ class Dev:
 def open_terminal(directory: Path) -> Iterator[Terminal]:
     with ExitStack() as ending:
         yield Terminal(directory, ending)
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + SECONDS
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)  # another process can only be polled
 
 
 def listens(address: str) -> bool:

@@ -9,6 +9,8 @@ limit in ``conftest.py``. Without ``/proc``, all time counts as idle.
 from __future__ import annotations
 
 import os
+import select
+import socket
 import subprocess
 import threading
 import time
@@ -86,11 +88,21 @@ def until(condition: Callable[[], T]) -> T:
     return found
 
 
+def receive(source: socket.socket) -> bytes:
+    until(lambda: select.select([source], [], [], 0)[0])
+    return source.recv(1 << 16)
+
+
 @contextmanager
 def kill_if_stalled(process: subprocess.Popen[Any]) -> Iterator[None]:
     """Guard a block that waits for a process or its output."""
     with _watching(process.kill, process.args):
         yield
+
+
+def read_line(process: subprocess.Popen[Any]) -> Any:
+    with kill_if_stalled(process):
+        return process.stdout.readline()
 
 
 def wait(process: subprocess.Popen[Any]) -> int:

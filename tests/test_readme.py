@@ -12,7 +12,9 @@ from pathlib import Path
 import pytest
 
 from examples.launcher.ports import free_ports
-from tests.dev_cluster import SECONDS, listens, open_terminal, until
+from tests import progress
+from tests.dev_cluster import listens, open_terminal
+from tests.progress import until
 
 ROOT = Path(__file__).parent.parent
 README = (ROOT / "README.md").read_text()
@@ -45,7 +47,7 @@ def test_the_commands_and_programs_run_as_printed(page, terminal):
         if kind == "sh" and (found := re.search(r"trioraft dev([^#\n]*)", code)):
             if dev is not None:
                 dev.process.send_signal(signal.SIGINT)
-                assert dev.process.wait(SECONDS) == 0
+                assert progress.wait(dev.process) == 0
             dev = terminal.dev(*found[1].split())
         elif (kind, next_kind) == ("python", "text"):
             assert terminal.run("-c", code) == output

@@ -131,12 +131,19 @@ class ClusterRun:
                 nursery.start_soon(self._churn.run)
             with trio.move_on_after(options.seconds or float("inf")):
                 await self._early_end.wait()
+            # On a busy host the restarts take longer than planned, and they must be under load.
+            while self._is_upgrading() and not self._early_end.is_set():
+                await trio.sleep(_POLL_SECONDS)
             self._load.stop()
             if self._churn is not None:
                 self._churn.stop()
             seconds = trio.current_time() - start
             self._faults.heal()
         return seconds
+
+    def _is_upgrading(self) -> bool:
+        options = self._options
+        return options.upgrade_from is not None and self._faults.upgrades < options.nodes
 
     async def _run_faults(self) -> None:
         options = self._options

@@ -6,7 +6,6 @@ import asyncio
 import os
 import signal
 import socket
-import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -15,6 +14,7 @@ import pytest
 import trio
 
 import trioraft
+from tests import progress
 from tests.children import fork
 from tests.real_node import node
 
@@ -102,12 +102,10 @@ else:
 @pytest.mark.skipif(not hasattr(socket, "AF_UNIX"), reason="needs Unix sockets")
 @pytest.mark.parametrize("style", ["asyncio", "blocking"])
 def test_a_child_that_exits_leaves_the_parents_node_working(style: str, tmp_path: Path) -> None:
-    done = subprocess.run(
+    done = progress.run(
         [sys.executable, "-c", CHILD_EXITS, style, str(tmp_path)],
         cwd=Path(__file__).parents[2],
         capture_output=True,
         text=True,
-        timeout=60,
-        check=False,
     )
     assert (done.returncode, done.stdout) == (0, "5\n"), done.stderr

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 import trioraft.blocking
+from tests import progress
 from trioraft import (
     CommandFailedError,
     ConfigError,
@@ -139,9 +140,9 @@ def test_signals_shut_the_node_down_cleanly(number: signal.Signals, way: str) ->
     ) as process:
         try:
             assert process.stdout is not None
-            assert process.stdout.readline() == "open\n"
+            assert progress.read_line(process) == "open\n"
             process.send_signal(number)
-            out, errors = process.communicate(timeout=30)
+            out, errors = progress.communicate(process)
         finally:
             process.kill()
     assert out == "closed\n"

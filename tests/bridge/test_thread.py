@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextvars
 import os
-import subprocess
 import sys
 import threading
 import time
@@ -18,6 +17,7 @@ from typing import Any
 import pytest
 import trio
 
+from tests import progress
 from trioraft import BusyError, OutcomeUnknownError, _fairness
 from trioraft.bridge import _thread
 from trioraft.bridge._thread import Bridge, Result
@@ -274,12 +274,10 @@ bridge.begin()
 bridge.submit(sleep, lambda _: None)
 bridge.call(trio.lowlevel.checkpoint)
 """
-    done = subprocess.run(
+    done = progress.run(
         [sys.executable, "-X", "dev", "-c", program],
         capture_output=True,
         text=True,
-        timeout=60,
-        check=False,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "ended in order\n", "")

@@ -10,6 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from tests import progress
+
 from .kit import Ran, run
 
 ROOT = Path(__file__).parents[2]
@@ -18,7 +20,7 @@ ROOT = Path(__file__).parents[2]
 class Nodes:
     def __init__(self, process: subprocess.Popen[str], base: Path) -> None:
         self.process, self.base = process, base
-        self.addresses: list[str] = json.loads(process.stdout.readline())
+        self.addresses: list[str] = json.loads(progress.read_line(process))
         self.option = f"--node={','.join(self.addresses)}"
 
     def stop(self, node_id: int) -> None:

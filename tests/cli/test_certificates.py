@@ -6,7 +6,6 @@ import builtins
 import re
 import ssl
 import stat
-import subprocess
 import sys
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -14,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from tests import progress
 from tests.cli.kit import run
 from trioraft import TlsConfig
 from trioraft.transport import Credentials, PeerName
@@ -101,7 +101,7 @@ def _check_with(python: str, tls: TlsConfig) -> None:
     """
     command = [python, "-c", program, str(tls.certificate), str(tls.key), str(tls.authorities)]
     try:
-        ran = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+        ran = progress.run(command, capture_output=True, text=True)
     except FileNotFoundError:
         return
     if "not found" in ran.stderr or "not installed" in ran.stderr:
@@ -116,7 +116,7 @@ def test_the_documented_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert len(commands) == 12
     for program, arguments in commands:
         if program == "cat":
-            subprocess.run(f"cat {arguments}", shell=True, check=True, timeout=30)
+            progress.run(f"cat {arguments}", shell=True, check=True)
         else:
             ran = run(*arguments.split())
             assert ran.code == 0, ran.err

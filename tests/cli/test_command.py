@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from tests import progress
 from tests.cli.kit import (
     G1,
     G2,
@@ -258,14 +259,12 @@ async def test_a_directory_in_use_is_reported(tmp_path: Path) -> None:
 def test_it_runs_as_a_module_and_handles_a_broken_pipe(tmp_path: Path) -> None:
     directory = make_node(tmp_path / "node", 1, made_of((1, 3)))
     command = [sys.executable, "-m", "trioraft", "fsck", str(directory), "--json"]
-    done = subprocess.run(command, capture_output=True, check=True, timeout=60)
+    done = progress.run(command, capture_output=True, check=True)
     assert json.loads(done.stdout)["ok"] is True
     assert done.stderr == b""
     reader, writer = os.pipe()
     os.close(reader)
-    cut_off = subprocess.run(
-        command, stdout=writer, stderr=subprocess.PIPE, check=False, timeout=60
-    )
+    cut_off = progress.run(command, stdout=writer, stderr=subprocess.PIPE)
     os.close(writer)
     assert (cut_off.returncode, cut_off.stderr) == (141, b"")
 

@@ -14,7 +14,9 @@ from pathlib import Path
 import pytest
 
 from examples.launcher.ports import free_ports
-from tests.dev_cluster import ROOT, SECONDS, open_terminal, until
+from tests import progress
+from tests.dev_cluster import ROOT, open_terminal
+from tests.progress import until
 from trioraft._discovery import DevCluster, announce, discover
 from trioraft.cli import main
 from trioraft.cli._dev import _plan
@@ -50,7 +52,7 @@ def test_in_a_terminal_enter_restarts_a_node_and_ctrl_c_leaves_nothing(terminal,
         while "connect()" not in banner:
             banner += dev.stdout.readline() or pytest.fail(banner)
         ((url, pid),) = re.findall(r"^ +1 +127.0.0.1:\d+ +(http\S+) +(\d+)$", banner, re.MULTILINE)
-        with urllib.request.urlopen(url, timeout=SECONDS) as page:
+        with urllib.request.urlopen(url, timeout=progress.IDLE_SECONDS) as page:
             assert b"<html" in page.read()
         assert main(["put", "greeting", "hello"]) == 0
 
@@ -64,7 +66,7 @@ def test_in_a_terminal_enter_restarts_a_node_and_ctrl_c_leaves_nothing(terminal,
 
         os.kill(int(pid), signal.SIGSTOP)
         dev.send_signal(signal.SIGINT)
-        assert dev.wait(SECONDS) == 0
+        assert progress.wait(dev) == 0
     assert not is_running(pid)
     assert list((terminal.directory / "tmp").iterdir()) == []
     assert discover().source == "default"
@@ -114,7 +116,7 @@ def test_data_survives_on_other_ports_and_a_signal_restarts_nodes(terminal):
     dev = terminal.dev("--nodes=4", "--data-dir=data")
     terminal.trioraft("put", "greeting", "hello")
     dev.process.terminate()
-    assert dev.process.wait(SECONDS) == 0
+    assert progress.wait(dev.process) == 0
 
     again = terminal.dev("--data-dir=data")
     assert len(again.nodes) == 4
@@ -134,7 +136,7 @@ def test_a_node_that_cannot_start_stops_the_cluster_and_says_why(terminal):
     second = terminal.start(
         "-m", "trioraft", "dev", "--port=0", "--data-dir=data", stderr=subprocess.PIPE
     )
-    output, errors = second.communicate(timeout=SECONDS)
+    output, errors = progress.communicate(second)
     assert (second.returncode, output) == (2, "")
     assert re.search(r"node 1 \| .*another node", errors)
     terminal.trioraft("put", "greeting", "hello", "--node", discover().addresses[0])

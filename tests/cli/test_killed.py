@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests import progress
 from tests.cli.kit import made_of, make_node, run
 from tests.cli.test_backup import make
 from tests.cli.test_node_commands import four_nodes
@@ -69,12 +70,10 @@ def run_until(
 
     A backup is killed in the middle of a write.
     """
-    return subprocess.run(
+    return progress.run(
         [sys.executable, "-c", program, str(steps), *map(str, arguments)],
         capture_output=True,
         text=True,
-        timeout=60,
-        check=False,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
     )
 

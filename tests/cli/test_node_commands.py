@@ -6,13 +6,13 @@ import json
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
+from tests import progress
 from tests.cli.kit import Ran, run
 
 ROOT = Path(__file__).parent.parent.parent
@@ -32,10 +32,10 @@ def four_nodes() -> Iterator[dict[int, str]]:
     ) as process:
         assert process.stdout is not None
         try:
-            addresses = json.loads(process.stdout.readline())
+            addresses = json.loads(progress.read_line(process))
             yield {int(node_id): address for node_id, address in addresses.items()}
         finally:
-            process.communicate(timeout=30)  # closes its stdin, which makes it exit
+            progress.communicate(process)  # closes its stdin, which makes it exit
 
 
 @pytest.fixture(scope="module")
@@ -67,9 +67,9 @@ def test_status(here: dict[int, str]) -> None:
 
 
 def test_groups(here: dict[int, str]) -> None:
-    deadline = time.monotonic() + 30
-    while (out := run("groups", "--troubled").out) != "no groups\n":  # a busy host delays them
-        assert time.monotonic() < deadline, out
+    progress.until(
+        lambda: run("groups", "--troubled").out == "no groups\n"
+    )  # a busy host delays them
     groups, more, largest, *_ = run("groups", "--count", "5").out.split("\n\n")
     lines = groups.splitlines()
     assert lines[0].split() == [
@@ -139,9 +139,9 @@ def test_top_exits_on_sigint(here: dict[int, str]) -> None:
         cwd=ROOT,
     ) as top:
         assert top.stdout is not None
-        assert top.stdout.readline().startswith(b"{")
+        assert progress.read_line(top).startswith(b"{")
         top.send_signal(signal.SIGINT)
-        _, errors = top.communicate(timeout=30)
+        _, errors = progress.communicate(top)
     assert (top.returncode, errors) == (0, b"")
 
 
@@ -202,7 +202,7 @@ def test_completion(shell: str) -> None:
 def test_shell_completion_completes_a_subcommand(tmp_path: Path) -> None:
     answer = tmp_path / "answer"
     line = "trioraft tran"
-    subprocess.run(
+    progress.run(
         [sys.executable, "-m", "trioraft"],
         cwd=ROOT,
         env={
@@ -213,6 +213,5 @@ def test_shell_completion_completes_a_subcommand(tmp_path: Path) -> None:
             "COMP_POINT": str(len(line)),
         },
         check=True,
-        timeout=60,
     )
     assert answer.read_text().strip() == "transfer"

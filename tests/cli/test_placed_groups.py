@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import time
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -12,8 +11,9 @@ import pytest
 import trio
 
 import trioraft
+from tests import progress
 
-from .kit import run
+from .kit import Ran, run
 from .placing_node import Jobs
 
 ROOT = Path(__file__).parents[2]
@@ -32,6 +32,15 @@ def start(stack: ExitStack, node_id: int, base: Path) -> subprocess.Popen[bytes]
     return process
 
 
+def until_it_succeeds(*words: str) -> str:
+    def attempt() -> Ran | None:
+        ran = run(*words)
+        print(ran.err, end="")  # shown if the test fails
+        return None if ran.code else ran
+
+    return progress.until(attempt).out
+
+
 def test_groups_are_created_found_moved_and_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -39,24 +48,23 @@ def test_groups_are_created_found_moved_and_deleted(
     monkeypatch.setenv("TRIORAFT_NODE", addresses[0])
 
     async def finish() -> int:
-        with trio.fail_after(60):
+        with progress.fail_if_stalled():
             async with trioraft.connect(addresses, cluster_id="demo") as cluster:
                 return await (await cluster.find_group("jobs", Jobs)).finish()
 
     with ExitStack() as stack:
         processes = {node_id: start(stack, node_id, tmp_path) for node_id in (1, 2, 3)}
-        deadline = time.monotonic() + 60
-        while (ran := run("create-group", "jobs", "Jobs")).code and time.monotonic() < deadline:
-            time.sleep(0.2)
-        assert ran.out == "group jobs is on nodes 1, 2 and 3\n", ran.err
+        assert (
+            until_it_succeeds("create-group", "jobs", "Jobs")
+            == "group jobs is on nodes 1, 2 and 3\n"
+        )
         assert trio.run(finish) == 1
         for process in processes.values():
             process.kill()
             process.wait()
         for node_id in processes:
             processes[node_id] = start(stack, node_id, tmp_path)
-        while run("groups").code and time.monotonic() < deadline:
-            time.sleep(0.2)
+        until_it_succeeds("groups")
         assert trio.run(finish) == 2, "all nodes were killed, and have opened the group again"
         titles, *rows = run("groups").out.split("\n\n")[0].splitlines()
         assert titles.split()[:2] == ["name", "group"]

@@ -60,8 +60,7 @@ def server(environment: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     command = [sys.executable, "-P", Path(__file__).with_name("s3_server.py"), KEY, SECRET]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         try:
-            with progress.kill_if_stalled(process):
-                port = int(process.stdout.readline())
+            port = int(progress.read_line(process))
             monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{port}")
             yield process
         finally:

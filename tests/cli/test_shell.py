@@ -9,7 +9,6 @@ import os
 import pty
 import signal
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from decimal import Decimal
@@ -20,6 +19,7 @@ import pytest
 import trio
 
 import trioraft
+from tests import progress
 from trioraft.cli import main
 from trioraft.client._group import RemoteGroup
 from trioraft.objects import Map
@@ -40,7 +40,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
 
 def with_map(nodes: Nodes, work, name="kv", kind=Map):
     async def client():
-        with trio.fail_after(60):
+        with progress.fail_if_stalled():
             async with trioraft.connect(nodes.addresses, cluster_id="demo") as cluster:
                 return await work(await cluster.find_group(name, kind))
 
@@ -65,9 +65,7 @@ def test_put_get_and_delete(nodes: Nodes) -> None:
     missing = nodes.run("get", "a", "--json")
     assert (missing.code, missing.document["value"]) == (3, None)
     assert nodes.run("put", "a", "--ttl", "0.001", "--", "-5").code == 0
-    deadline = time.monotonic() + 30
-    while nodes.run("get", "a").code != 3:
-        assert time.monotonic() < deadline
+    progress.until(lambda: nodes.run("get", "a").code == 3)
 
 
 def test_conditional_writes(nodes: Nodes) -> None:
@@ -183,11 +181,11 @@ def test_watch_flushes_and_ends_cleanly(nodes: Nodes, end: str) -> None:
     with nodes.start("watch", "w/", "--after", after) as watch:
         nodes.run("put", "other", "0")
         nodes.run("put", "w/a", "1")
-        assert watch.stdout.readline() == b"put\tw/a\t1\n"
+        assert progress.read_line(watch) == b"put\tw/a\t1\n"
         nodes.run("delete", "w/a")
-        assert watch.stdout.readline() == b"delete\tw/a\n"
+        assert progress.read_line(watch) == b"delete\tw/a\n"
         watch.send_signal(signal.SIGINT) if end == "interrupt" else watch.stdout.close()
-        assert watch.wait(30) == (130 if end == "interrupt" else 141)
+        assert progress.wait(watch) == (130 if end == "interrupt" else 141)
         assert watch.stderr.read() == b""
     lines = nodes.run("watch", "w/", "--after", after, "--limit", "2", "--json").out.splitlines()
     assert [(row["event"], row["value"]) for row in map(strict, lines)] == [
@@ -339,21 +337,21 @@ def test_lock_passes_the_token_the_arguments_and_the_status(nodes: Nodes, capfd)
 def test_lock_excludes_others_and_forwards_signals(nodes: Nodes, tmp_path: Path) -> None:
     script = "trap 'exit 7' TERM; echo held; read _"
     with nodes.start("lock", "b", "--", "sh", "-c", script) as holder:
-        assert holder.stdout.readline() == b"held\n"
+        assert progress.read_line(holder) == b"held\n"
         assert nodes.run("lock", "b", "--timeout=0", "--", "true").code == 124
         assert nodes.run("lock", "b", "--timeout=0.5", "--", "touch", tmp_path / "x").code == 124
         assert not (tmp_path / "x").exists()
         holder.terminate()
-        assert holder.wait(30) == 7
-    assert nodes.run("lock", "b", "--timeout=9", "--", "true").code == 0, "it was released"
+        assert progress.wait(holder) == 7
+    assert nodes.run("lock", "b", "--timeout=60", "--", "true").code == 0, "it was released"
 
 
 @pytest.mark.slow
 def test_the_command_does_not_survive_a_killed_lock_process(nodes: Nodes) -> None:
     with nodes.start("lock", "c", "--", "sh", "-c", "sleep 600 & echo held; wait") as holder:
-        assert holder.stdout.readline() == b"held\n"
+        assert progress.read_line(holder) == b"held\n"
         holder.kill()
-        assert holder.communicate(timeout=30)[0] == b"", "every process has closed the pipe"
+        assert progress.communicate(holder)[0] == b"", "every process has closed the pipe"
 
 
 @pytest.mark.slow
@@ -372,7 +370,7 @@ def test_the_command_is_dead_before_the_next_holder_starts(nodes, monkeypatch, t
     with ExitStack() as stack:
         script = f"trap '' TERM; echo $$ > {pid}; exec sleep 600"
         assert nodes.run("lock", "e", "--ttl=3", "--", "sh", "-c", script).code == 123
-        assert waiters[0].wait(30) == 0
+        assert progress.wait(waiters[0]) == 0
 
 
 @pytest.mark.slow
@@ -386,7 +384,7 @@ def test_the_commands_need_no_linux(nodes: Nodes, platform: str) -> None:
         (["lock", platform, "--", "sh", "-c", "exit 7"], 7, b""),
     ):
         with nodes.start(*words, env=env) as process:
-            assert (*process.communicate(timeout=60), process.returncode) == (out, b"", code)
+            assert (*progress.communicate(process), process.returncode) == (out, b"", code)
 
 
 @pytest.mark.slow
@@ -399,7 +397,7 @@ def test_the_command_can_use_the_terminal(nodes: Nodes) -> None:
         while b"got it" not in shown:
             shown += os.read(ours, 100)
         os.write(ours, b"\x1a\x03")  # Ctrl-Z is ignored, and Ctrl-C reaches the command
-        assert holder.wait(30) == 130
+        assert progress.wait(holder) == 130
     os.close(ours)
     os.close(theirs)
 
@@ -433,12 +431,12 @@ def test_tls_limited_rights_and_dead_nodes(tmp_path: Path, monkeypatch) -> None:
         # The shell exits at SIGTERM, but its child ignores that.
         script = "(trap '' TERM; echo held; exec sleep 600) & trap 'echo term; exit' TERM; wait"
         with nodes.start("lock", writer, "--ttl=3", "a", "--", "sh", "-c", script) as holder:
-            assert holder.stdout.readline() == b"held\n"
+            assert progress.read_line(holder) == b"held\n"
             # Node 2 stops once the watch has printed its first change.
             monkeypatch.setattr("trioraft.cli._map._LEADER_INTERVAL", 0.1)
             monkeypatch.setattr("trioraft.cli._map.print_row", lambda *_: nodes.stop(2))
             assert nodes.run("watch", reader, "b", "--after=0", "--timeout=3").code == 2
-            out, err = holder.communicate(timeout=30)
+            out, err = progress.communicate(holder)
             assert (holder.returncode, out) == (123, b"term\n")
             assert b"was lost" in err
         assert nodes.run("get", reader, "a", "--timeout=0.3").code == 2

@@ -56,8 +56,7 @@ def test_old_nodes_and_old_files(
         stdout=subprocess.PIPE,
     ) as nodes:
         try:
-            with progress.kill_if_stalled(nodes):
-                addresses = json.loads(nodes.stdout.readline())
+            addresses = json.loads(progress.read_line(nodes))
             made = run("backup", addresses[3], whole, "--json")
             assert (made.code, len(made.document["groups"])) == (0, 5), made
             for address, part in zip(addresses, parts, strict=False):

@@ -10,7 +10,8 @@ import pytest
 import trio
 
 from examples.launcher.ports import free_ports
-from tests.progress import fail_if_stalled, kill_if_stalled
+from tests import progress
+from tests.progress import fail_if_stalled
 from trioraft import ConfigError, load_config, open_node
 from trioraft.manager import why_not_ready
 
@@ -51,8 +52,7 @@ def old_member(checkout, address):
         stdout=subprocess.PIPE,
     ) as process:
         try:
-            with kill_if_stalled(process):
-                assert process.stdout.readline() == b"up\n"
+            assert progress.read_line(process) == b"up\n"
             yield
         finally:
             process.kill()

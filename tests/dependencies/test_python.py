@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+from tests import progress
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="specific to Linux")
 
@@ -35,6 +36,6 @@ def test_the_peak_memory_of_a_child_excludes_that_of_its_parent() -> None:
     """Memory tests and benchmarks read `VmHWM`, because a child inherits `ru_maxrss`."""
     ballast = b"x" * (64 << 20)
     command = [sys.executable, "-I", "-S", "-c", "print(open('/proc/self/status').read())"]
-    status = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout
+    status = progress.run(command, capture_output=True, text=True, check=True).stdout
     [kilobytes] = (line.split()[1] for line in status.splitlines() if line.startswith("VmHWM:"))
     assert 0 < int(kilobytes) * 1024 < len(ballast) / 2

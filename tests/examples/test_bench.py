@@ -5,7 +5,6 @@ from __future__ import annotations
 import fcntl
 import json
 import select
-import subprocess
 import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -13,7 +12,7 @@ from typing import Any
 
 import pytest
 from benchmarks import cli, clients, groups, quic, tls, years
-from benchmarks.child import Child, NodeDirectory, killed_after
+from benchmarks.child import Child, NodeDirectory
 from benchmarks.load import SteadyLoad
 from benchmarks.nodes import BenchNodes
 from benchmarks.peers import Missing
@@ -23,6 +22,7 @@ from benchmarks.state_machines import RECORD_BYTES, CountingMachine, GeneratedMa
 from kv_node.log_limits import LogLimits
 from launcher.ports import free_ports
 
+from tests import progress
 from trioraft import ApplyContext, BusyError, StateMachine
 from trioraft._types import GroupKey
 from trioraft.core import Entry, EntryKind
@@ -153,9 +153,9 @@ async def test_a_steady_load_counts_acknowledgements_and_retries_rejections(
     manager: Any = Manager()
     load = SteadyLoad(manager, {"groups": [1], "clients": 3, "bytes": 8, "count": 10, "pause": 0})
     await load.run()
-    progress = load.progress()
-    assert (progress["acknowledged"], progress["is_over"]) == (10, True)
-    assert manager.group.asked == 10 + progress["errors"]
+    report = load.progress()
+    assert (report["acknowledged"], report["is_over"]) == (10, True)
+    assert manager.group.asked == 10 + report["errors"]
 
 
 @pytest.mark.parametrize(
@@ -184,7 +184,7 @@ def test_the_benchmark_rejects_invalid_arguments(
 
 def run(*arguments: str) -> dict[str, Any]:
     command = [sys.executable, BENCH, *arguments, "--json"]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    ended = progress.run(command, capture_output=True, text=True)
     assert ended.returncode == 0, ended.stderr
     result: dict[str, Any] = json.loads(ended.stdout.splitlines()[-1])
     return result
@@ -206,10 +206,7 @@ def test_a_node_keeps_running_while_its_response_is_unread(tmp_path: Path) -> No
     writes of the others fail.
     """
     ports = free_ports(2)
-    with (
-        BenchNodes([NodeDirectory(number, ports, tmp_path) for number in (1, 2)]) as nodes,
-        killed_after(60, nodes.running.values()),
-    ):
+    with BenchNodes([NodeDirectory(number, ports, tmp_path) for number in (1, 2)]) as nodes:
         for number in nodes.directories:
             nodes.start(number)
         leader = nodes.running[nodes.leader()]
@@ -217,10 +214,15 @@ def test_a_node_keeps_running_while_its_response_is_unread(tmp_path: Path) -> No
         # The response to these reads exceeds the pipe buffer.
         reads = {"groups": [1], "clients": 64, "level": "stale", "seconds": 0.3, "warm_up": 0}
         fcntl.fcntl(follower.process.stdout, fcntl.F_SETPIPE_SZ, 4096)
-        follower.send({"do": "measure", **reads})
-        assert select.select([follower.process.stdout], [], [], 30)[0]
-        leader.call("propose", group=1)
-        assert len(json.dumps(follower.receive())) > 4096
+
+        def is_response_large() -> bool:
+            follower.send({"do": "measure", **reads})
+            assert select.select([follower.process.stdout], [], [])[0]
+            leader.call("propose", group=1)
+            return len(json.dumps(follower.receive())) > 4096
+
+        with progress.kill_if_stalled(follower.process), progress.kill_if_stalled(leader.process):
+            progress.until(is_response_large)  # a busy host may complete too few reads
 
 
 @pytest.mark.processes

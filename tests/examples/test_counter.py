@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import ast
-import subprocess
 import sys
 from pathlib import Path
 
@@ -10,6 +9,7 @@ import pytest
 import trio
 import trio.testing
 
+from tests import progress
 from tests.examples.three_nodes import three_nodes, until_done
 
 PROGRAM = Path(counter.__file__)
@@ -18,13 +18,11 @@ PROGRAM = Path(counter.__file__)
 @pytest.mark.processes
 def test_the_count_survives_a_restart(tmp_path: Path) -> None:
     for said in ("5\n", "10\n"):
-        done = subprocess.run(
+        done = progress.run(
             [sys.executable, "-X", "dev", "-W", "error", str(PROGRAM)],
             cwd=tmp_path,
             capture_output=True,
             text=True,
-            timeout=45,
-            check=False,
         )
         assert (done.stdout, done.stderr, done.returncode) == (said, "", 0)
 

@@ -22,7 +22,9 @@ import yaml
 from launcher.ports import free_ports
 
 import trioraft
-from tests.dev_cluster import ROOT, SECONDS, open_terminal, until
+from tests import progress
+from tests.dev_cluster import ROOT, open_terminal
+from tests.progress import until
 from trioraft.cli import main
 from trioraft.cli._connect import certificates_in
 from trioraft.objects import Counter
@@ -47,7 +49,9 @@ def fetch(url, token=None):
     """Return the HTTP status and the body. The status is 0 if there is no response."""
     headers = {"Authorization": f"Bearer {token}"} if token else {}
     try:
-        with urllib.request.urlopen(urllib.request.Request(url, None, headers), timeout=5) as got:
+        with urllib.request.urlopen(
+            urllib.request.Request(url, None, headers), timeout=progress.IDLE_SECONDS
+        ) as got:
             return got.status, got.read().decode()
     except urllib.error.HTTPError as error:
         with error:
@@ -147,7 +151,7 @@ def test_three_pods_pass_their_probes(volumes, terminal):
         assert fetch(f"http://127.0.0.1:{port}/metrics", TOKEN)[0] == 200
     for process in processes:
         process.terminate()
-    assert [process.wait(SECONDS) for process in processes] == [0, 0, 0]
+    assert [progress.wait(process) for process in processes] == [0, 0, 0]
 
 
 def test_the_image_and_the_pod_agree_on_an_unprivileged_user():
@@ -216,9 +220,8 @@ def test_the_unit_notifies_systemd_and_exports_the_metrics_of_the_alerts(unit_ar
     terminal.environment["NOTIFY_SOCKET"] = str(terminal.directory / "notify")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify:
         notify.bind(terminal.environment["NOTIFY_SOCKET"])
-        notify.settimeout(SECONDS)
         process = terminal.start("-m", "trioraft", *unit_arguments, *arguments)
-        assert b"READY=1" in notify.recv(1000)
+        assert b"READY=1" in progress.receive(notify)
         process.send_signal(signal.SIGHUP)
 
         rules = yaml.safe_load((DEPLOY / "alerts.yaml").read_text())["groups"][0]["rules"]
@@ -234,8 +237,8 @@ def test_the_unit_notifies_systemd_and_exports_the_metrics_of_the_alerts(unit_ar
         trio.run(write_until, f"127.0.0.1:{port}", certificates_in(ops), has_all_metrics)
 
         process.terminate()
-        until(lambda: b"STOPPING=1" in notify.recv(1000))
-    assert process.wait(SECONDS) == 0
+        until(lambda: b"STOPPING=1" in progress.receive(notify))
+    assert progress.wait(process) == 0
 
 
 @needs("systemd-analyze")
@@ -256,7 +259,7 @@ def test_systemd_accepts_the_unit(tmp_path):
 @needs("promtool")
 @pytest.mark.parametrize("command", ["check rules alerts.yaml", "test rules alerts_test.yaml"])
 def test_promtool_accepts_the_alerts(command):
-    subprocess.run(["promtool", *command.split()], cwd=DEPLOY, check=True, timeout=SECONDS)
+    progress.run(["promtool", *command.split()], cwd=DEPLOY, check=True)
 
 
 def test_each_alert_is_tested_and_documented():

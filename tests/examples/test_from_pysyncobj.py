@@ -14,6 +14,8 @@ from typing import Any
 import pytest
 from launcher.ports import free_ports
 
+from tests import progress
+
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "pysyncobj.md").read_text()
 NOT_FOR_USERS = {"conf", "encryptor"}
@@ -62,5 +64,5 @@ def test_the_program_does_the_same_before_and_after(program: str, tmp_path: Path
             assert node.stdin is not None
             assert node.stdout is not None
             print(line, file=node.stdin, flush=True)
-            answers.append(node.stdout.readline())
+            answers.append(progress.read_line(node))
         assert answers == ["apples 5\n", "apples 3\n", "pears 1\n"]

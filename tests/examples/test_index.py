@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import re
 import runpy
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+from tests import progress
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 README = (EXAMPLES / "README.md").read_text()
@@ -77,8 +78,6 @@ def test_a_program_runs_as_main(
 @pytest.mark.parametrize("program", WITH_HELP)
 def test_a_program_finds_its_imports_from_any_directory(program: str, tmp_path: Path) -> None:
     command = [sys.executable, str(EXAMPLES / program), "--help"]
-    ran = subprocess.run(
-        command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False
-    )
+    ran = progress.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert (ran.returncode, ran.stderr) == (0, "")
     assert "usage:" in ran.stdout

@@ -1,22 +1,21 @@
 from __future__ import annotations
 
-import subprocess
 import sys
 from typing import Any
 
 import lock
 import pytest
 
+from tests import progress
+
 
 @pytest.mark.processes
 def test_the_program_prints_the_expected_output(tmp_path: Any) -> None:
-    done = subprocess.run(
+    done = progress.run(
         [sys.executable, "-X", "dev", "-W", "error", lock.__file__],
         cwd=tmp_path,
         capture_output=True,
         text=True,
-        timeout=45,
-        check=False,
     )
     assert (done.stderr, done.returncode) == ("", 0)
     assert done.stdout.splitlines() == ["Ada prints", "Bob prints", "Ada: too late"]

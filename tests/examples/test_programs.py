@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Self
 
@@ -18,7 +18,9 @@ import raft_multi_node
 from launcher import cli
 from launcher.ports import free_ports, is_free
 
-from tests.tools.upgrade import NoHistoryError, unpack
+from tests import progress
+from tests.compat.releases import LEVELS
+from tests.compat.shared import checkout
 
 EXAMPLES = Path(raft_multi_node.__file__).resolve().parent
 NODE = str(EXAMPLES / "raft_multi_node.py")
@@ -28,14 +30,7 @@ processes = pytest.mark.processes
 
 
 def run(*command: str, **options: Any) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, *command],
-        capture_output=True,
-        text=True,
-        timeout=50,
-        check=False,
-        **options,
-    )
+    return progress.run([sys.executable, *command], capture_output=True, text=True, **options)
 
 
 # --- command lines --------------------------------------------------------------------------------
@@ -192,6 +187,7 @@ class Running:
     """A subprocess with piped output, killed at the end of the `with` block."""
 
     def __init__(self, *command: str) -> None:
+        self.log = ""
         self.process = subprocess.Popen(
             [sys.executable, *command],
             stdin=subprocess.PIPE,
@@ -207,14 +203,16 @@ class Running:
         self.process.kill()
         self.process.communicate()
 
-    def wait_line(self, text: str) -> str:
-        assert self.process.stderr is not None
-        seen = []
-        for line in self.process.stderr:
-            seen.append(line)
-            if text in line:
-                return line
-        raise AssertionError(f"it ended without saying {text!r}: {''.join(seen)}")
+    def wait_log(self, is_done: Callable[[str], object]) -> None:
+        """Read stderr until `is_done` accepts all of it so far."""
+        with progress.kill_if_stalled(self.process):
+            while not is_done(self.log):
+                line = self.process.stderr.readline()
+                assert line, f"it has ended too early: {self.log}"
+                self.log += line
+
+    def wait_line(self, text: str) -> None:
+        self.wait_log(lambda log: text in log)
 
 
 def node(tmp_path: Path, node_id: int, *more: str) -> Running:
@@ -236,7 +234,7 @@ def test_a_signal_shuts_a_node_down_cleanly(tmp_path: Path, number: signal.Signa
     with node(tmp_path, 1) as running:
         running.wait_line("serves")
         running.process.send_signal(number)
-        assert running.process.wait(20) == 0
+        assert progress.wait(running.process) == 0
 
 
 @processes
@@ -246,7 +244,7 @@ def test_the_end_of_a_watched_stdin_ends_a_node(tmp_path: Path) -> None:
         assert running.process.stdin is not None
         running.process.stdin.close()
         running.process.stdin = None
-        assert running.process.wait(20) == 0
+        assert progress.wait(running.process) == 0
 
 
 # --- the cluster ----------------------------------------------------------------------------------
@@ -270,34 +268,45 @@ def nodes_of(data_dir: Path) -> list[int]:
 @pytest.fixture
 def no_nodes_left(tmp_path: Path) -> Iterator[None]:
     yield
-    deadline = time.monotonic() + 10
-    while (left := nodes_of(tmp_path)) and time.monotonic() < deadline:
-        time.sleep(0.05)  # they are orphans, so they can only be polled
-    for pid in left:
-        os.kill(pid, signal.SIGKILL)
-    assert not left, f"nodes left behind: {left}"
+    try:
+        progress.until(lambda: not nodes_of(tmp_path))
+    finally:
+        for pid in nodes_of(tmp_path):
+            os.kill(pid, signal.SIGKILL)
+
+
+def run_cluster(
+    directory: Path, *options: str, until: Callable[[str], object]
+) -> subprocess.CompletedProcess[str]:
+    """Run the load until the log shows enough work, however long that takes, and press Ctrl-C."""
+    with Running(CLUSTER, *options, "--seconds=0", f"--data-dir={directory}", "--json") as running:
+        running.wait_log(until)
+        process = running.process
+        process.send_signal(signal.SIGINT)
+        with progress.kill_if_stalled(process):
+            log, output = running.log + process.stderr.read(), process.stdout.read()
+            return subprocess.CompletedProcess(process.args, process.wait(), output, log)
+
+
+def acknowledged(log: str) -> list[int]:
+    """Return the number of writes in each of the launcher's summaries."""
+    return [int(count) for count in re.findall(r"(\d+) acknowledged,", log)]
+
+
+def has_written(log: str, count: int = 50) -> bool:
+    return any(each > count for each in acknowledged(log))
 
 
 @processes
 @pytest.mark.usefixtures("no_nodes_left")
 @pytest.mark.parametrize("options", [(), pytest.param(["--quic"], marks=pytest.mark.slow)])
 def test_a_cluster_survives_kill_9_and_a_stopped_node(tmp_path: Path, options: list[str]) -> None:
-    ended = run(
-        CLUSTER,
+    # Only one node is out at a time. The kill is due between the first two stops.
+    ended = run_cluster(
+        tmp_path,
         *options,
-        "--seconds",
-        "6",
-        "--kill-every",
-        "2.5",
-        "--stop-every",
-        "4",
-        "--groups",
-        "4",
-        "--clients",
-        "8",
-        "--data-dir",
-        str(tmp_path),
-        "--json",
+        *("--stop-every=4", "--kill-every=7.5", "--groups=4", "--clients=8"),
+        until=lambda log: "SIGCONT" in log and "is back" in log and has_written(log),
     )
     assert ended.returncode == 0, ended.stderr
     result = json.loads(ended.stdout.splitlines()[-1])
@@ -317,6 +326,7 @@ def test_a_cluster_survives_kill_9_and_a_stopped_node(tmp_path: Path, options: l
     assert (result["lost"], result["duplicated"], result["leaderless_groups"]) == (0, 0, 0)
     assert result["acknowledged"] > 50
     assert result["kills"] >= 1
+    assert result["stops"] >= 1
     assert result["elections"] >= 4
     assert sorted(result["syncs_per_node"]) == ["1", "2", "3"]
     assert min(result["syncs_per_node"].values()) > 0
@@ -327,15 +337,13 @@ def test_a_cluster_survives_kill_9_and_a_stopped_node(tmp_path: Path, options: l
 @processes
 @pytest.mark.slow
 @pytest.mark.usefixtures("no_nodes_left")
-def test_a_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path) -> None:
-    """The nodes start on the oldest release whose formats are supported."""
-    try:
-        unpack(tmp_path / "before")
-    except NoHistoryError as error:
-        pytest.skip(str(error))
+@pytest.mark.parametrize("commit", LEVELS)
+def test_a_cluster_is_upgraded_node_by_node_under_load(
+    commit: str, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
     data = tmp_path / "data"
     words = ["--seconds", "7", "--groups", "4", "--clients", "8", "--data-dir", str(data), "--json"]
-    ended = run(CLUSTER, *words, "--upgrade-from", str(tmp_path / "before"))
+    ended = run(CLUSTER, *words, "--upgrade-from", str(checkout(tmp_path_factory, commit)))
     assert ended.returncode == 0, ended.stderr
     result = json.loads(ended.stdout.splitlines()[-1])
     assert (result["upgrades"], result["lost"], result["failed_calls"]) == (3, 0, 0)
@@ -346,21 +354,12 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("no_nodes_left")
 def test_a_cluster_survives_churn_of_members_leaders_and_groups(tmp_path: Path) -> None:
-    ended = run(
-        *(
-            CLUSTER,
-            "--churn",
-            "--seconds",
-            "12",
-            "--kill-every",
-            "4",
-            "--groups",
-            "3",
-            "--clients",
-            "8",
-        ),
-        *("--data-dir", str(tmp_path), "--json"),
-    )
+    def is_done(log: str) -> bool:
+        actions = re.findall(r"group \d+: (?!.*(?:was rejected|unknown outcome)).* s\)", log)
+        return len(actions) > 5 and log.count("is back") >= 2 and has_written(log)
+
+    options = "--churn", "--kill-every=4", "--groups=3", "--clients=8"
+    ended = run_cluster(tmp_path, *options, until=is_done)
     result = json.loads(ended.stdout.splitlines()[-1])
     # On a slow host, a run this short may not reach every kind of action.
     problems = [
@@ -387,12 +386,17 @@ def test_a_cluster_survives_churn_of_members_leaders_and_groups(tmp_path: Path) 
 def test_a_cluster_survives_a_power_cut_of_all_nodes_and_continues_on_its_directory(
     tmp_path: Path,
 ) -> None:
-    common = ["--groups", "4", "--clients", "8", "--data-dir", str(tmp_path), "--json"]
-    first = run(CLUSTER, "--seconds", "4", "--kill-all-at", "1.5", *common)
+    common = "--groups=4", "--clients=8"
+    first = run_cluster(
+        tmp_path,
+        *common,
+        "--kill-all-at=1.5",
+        until=lambda log: log.count("is back") == 3 and has_written(log),
+    )
     assert first.returncode == 0, first.stderr
     result = json.loads(first.stdout)
     assert (result["ok"], result["kills"]) == (True, 3)
-    again = run(CLUSTER, "--seconds", "1", *common)
+    again = run_cluster(tmp_path, *common, until=has_written)
     assert again.returncode == 0, again.stderr
 
 
@@ -403,19 +407,13 @@ def test_SN_15_a_node_that_was_down_for_long_catches_up_by_snapshot(
     tmp_path: Path,
 ) -> None:
     small = ["--log-file-size", "65536", "--snapshot-entries", "40", "--lag", "80"]
-    ended = run(
-        CLUSTER,
-        "--seconds",
-        "8",
-        "--groups",
-        "3",
-        "--clients",
-        "8",
-        *small,
-        "--data-dir",
-        str(tmp_path),
-        "--json",
-    )
+
+    def is_done(log: str) -> bool:
+        """Whether the node has been back for enough writes to take snapshots too."""
+        counts = acknowledged(log.partition("is back")[2])
+        return bool(counts) and counts[-1] - counts[0] > 500
+
+    ended = run_cluster(tmp_path, "--groups=3", "--clients=8", *small, until=is_done)
     assert ended.returncode == 0, ended.stderr
     result = json.loads(ended.stdout)
     assert (result["ok"], result["digests_equal"], result["lost"]) == (True, True, 0)
@@ -431,25 +429,11 @@ def test_SN_15_a_node_that_was_down_for_long_catches_up_by_snapshot(
 @pytest.mark.slow
 @pytest.mark.usefixtures("no_nodes_left")
 def test_ctrl_c_ends_the_load_early_and_still_reads_back(tmp_path: Path) -> None:
-    with Running(
-        CLUSTER,
-        "--seconds",
-        "0",
-        "--groups",
-        "2",
-        "--clients",
-        "4",
-        "--data-dir",
-        str(tmp_path),
-        "--json",
-    ) as running:
-        running.wait_line("acknowledged")
-        running.process.send_signal(signal.SIGINT)
-        output, errors = running.process.communicate(timeout=40)
-        assert running.process.returncode == 0, errors
-        result = json.loads(output)
-        assert result["ok"]
-        assert result["acknowledged"] > 0
+    ended = run_cluster(tmp_path, "--groups=2", "--clients=4", until=has_written)
+    assert ended.returncode == 0, ended.stderr
+    result = json.loads(ended.stdout)
+    assert result["ok"]
+    assert result["acknowledged"] > 0
 
 
 @processes
@@ -458,7 +442,7 @@ def test_sigterm_ends_everything_at_once(tmp_path: Path) -> None:
     with Running(CLUSTER, "--seconds", "0", "--data-dir", str(tmp_path), "--json") as running:
         running.wait_line("elected")
         running.process.send_signal(signal.SIGTERM)
-        running.process.communicate(timeout=30)
+        progress.communicate(running.process)
         assert running.process.returncode == 128 + signal.SIGTERM
 
 
@@ -474,7 +458,7 @@ def test_a_killed_launcher_leaves_no_orphans_not_even_a_stopped_one(tmp_path: Pa
         running.wait_line("stopped (SIGSTOP)")
         assert len(nodes_of(tmp_path)) == 3
         running.process.kill()
-        running.process.wait(10)
+        progress.wait(running.process)
 
 
 @processes

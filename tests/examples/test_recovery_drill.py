@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 from launcher.ports import free_ports, is_free
 
+from tests import progress
+
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "backup.md").read_text()
 BLOCKS = dict(re.findall(r"<!-- name: ([\w-]+) -->\n```\w+\n(.*?)```", PAGE, re.DOTALL))
@@ -77,7 +79,7 @@ def test_the_drill_runs_as_printed(tmp_path: Path) -> None:
             },
         )
     try:
-        status = shell.wait(60)
+        status = progress.wait(shell)
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(shell.pid, signal.SIGKILL)  # nodes left behind by a failed script

@@ -7,7 +7,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator, Mapping
@@ -16,11 +15,11 @@ from pathlib import Path
 import pytest
 from launcher.ports import free_ports
 
+from tests import progress
 from trioraft.cli import main
 
 EXAMPLES = Path(__file__).parent.parent.parent / "examples"
 SERVICE = EXAMPLES / "service.py"
-SECONDS = 40.0
 
 pytestmark = pytest.mark.processes
 
@@ -43,19 +42,12 @@ def start(environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
 def ask(url: str) -> int:
     """Return the HTTP status, or 0 if there is no response."""
     try:
-        with urllib.request.urlopen(url, timeout=5) as answer:
+        with urllib.request.urlopen(url, timeout=progress.IDLE_SECONDS) as answer:
             return int(answer.status)
     except urllib.error.HTTPError as error:
         return error.code
     except OSError:
         return 0
-
-
-def until(url: str, status: int) -> None:
-    deadline = time.monotonic() + SECONDS
-    while ask(url) != status:
-        assert time.monotonic() < deadline, f"{url} does not answer {status}"
-        time.sleep(0.05)  # another process can only be polled
 
 
 def make_certificates(directory: Path) -> None:
@@ -83,11 +75,12 @@ def test_three_nodes_take_their_ids_from_their_host_names(
         processes.append(start(environment))
     for port in ports[3:]:
         for probe in ("ready", "live"):
-            until(f"http://127.0.0.1:{port}/health/{probe}", 200)
+            url = f"http://127.0.0.1:{port}/health/{probe}"
+            progress.until(lambda url=url: ask(url) == 200)
         assert ask(f"http://127.0.0.1:{port}/status") == 401, "the reports need the token"
     for process in processes:
         process.send_signal(signal.SIGTERM)
-    assert [process.wait(SECONDS) for process in processes] == [0, 0, 0]
+    assert [progress.wait(process) for process in processes] == [0, 0, 0]
 
 
 def test_systemd_is_notified_when_the_node_is_ready(
@@ -105,11 +98,10 @@ def test_systemd_is_notified_when_the_node_is_ready(
     }
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify:
         notify.bind(environment["NOTIFY_SOCKET"])
-        notify.settimeout(SECONDS)
         process = start(environment)
         processes.append(process)
-        assert notify.recv(100) == b"READY=1"
+        assert progress.receive(notify) == b"READY=1"
         process.send_signal(signal.SIGHUP)
         process.send_signal(signal.SIGTERM)
-        assert notify.recv(100) == b"STOPPING=1"
-    assert process.wait(SECONDS) == 0
+        assert progress.receive(notify) == b"STOPPING=1"
+    assert progress.wait(process) == 0

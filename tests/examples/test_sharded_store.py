@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 from pathlib import Path
 
@@ -11,20 +10,19 @@ import trio
 import trio.testing
 from sharded_store import open_store
 
+from tests import progress
 from tests.examples.three_nodes import three_nodes, until_done
 
 
 @pytest.mark.processes
 def test_the_program_finds_what_it_put(tmp_path: Path) -> None:
     for seed in ("1", "2"):
-        done = subprocess.run(
+        done = progress.run(
             [sys.executable, "-X", "dev", "-W", "error", sharded_store.__file__],
             cwd=tmp_path,
             env={**os.environ, "PYTHONHASHSEED": seed},
             capture_output=True,
             text=True,
-            timeout=45,
-            check=False,
         )
         assert (done.stdout, done.stderr, done.returncode) == ("b'BEE' True None\n", "", 0)
 

@@ -10,7 +10,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 import urllib.error
 import urllib.request
 from contextlib import suppress
@@ -21,6 +20,7 @@ import pytest
 import raft_multi_node
 from launcher.ports import free_ports
 
+from tests import progress
 from trioraft import WireError
 from trioraft.core import AppendEntries, AppendEntriesReply
 from trioraft.wire import BodyKind, FrameReader, GroupMessage, body_kind, decode_messages
@@ -87,7 +87,7 @@ def put(port: int, key: str, value: str) -> bool:
         f"http://127.0.0.1:{port}/groups/1/keys/{key}", data=value.encode(), method="PUT"
     )
     try:
-        with urllib.request.urlopen(request, timeout=5):
+        with urllib.request.urlopen(request, timeout=progress.IDLE_SECONDS):
             return True
     except (urllib.error.URLError, OSError):
         return False
@@ -231,16 +231,14 @@ def early_acknowledgements(tmp_path: Path, method: str) -> list[str]:
     traces = [tmp_path / f"trace-{n}" for n in (1, 2, 3)]
     processes = [start(n, ports, https[n - 1], tmp_path, traces[n - 1], method) for n in (1, 2, 3)]
     try:
-        deadline = time.monotonic() + 60
-        while not put(http1, "warm-up", "x"):
-            assert time.monotonic() < deadline, "no leader"
+        progress.until(lambda: put(http1, "warm-up", "x"))
         assert put(http1, "key", MARKER)
         operations = max(map(operations_of_a_batch, processes))
     finally:
         for process in processes:
             end_traced(process)
         for process in processes:
-            process.wait(20)
+            progress.wait(process)
     followers = 0
     for trace in traces:
         calls = calls_of(trace.read_text())

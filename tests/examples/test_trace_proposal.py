@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 from benchmarks import trace_proposal
+
+from tests import progress
 
 
 def test_steps_are_summed_for_each_task() -> None:
@@ -43,9 +44,7 @@ def test_the_path_of_a_proposal_is_shown_as_a_table(
 @pytest.mark.processes
 def test_the_path_of_a_proposal_stays_short() -> None:
     program = Path(trace_proposal.__file__)
-    run = subprocess.run(
-        [sys.executable, program], capture_output=True, text=True, check=True, timeout=60
-    )
+    run = progress.run([sys.executable, program], capture_output=True, text=True, check=True)
     shown = re.search(r"(\d+) files, (\d+) calls at the leader", run.stdout)
     assert shown is not None
     files, calls = map(int, shown.groups())

@@ -15,6 +15,8 @@ import web_service
 from launcher.http_client import HttpConnection, HttpResponse, NoResponseError, NotSentError
 from launcher.ports import free_ports
 
+from tests import progress
+
 HOST = "127.0.0.1"
 
 
@@ -114,7 +116,7 @@ async def service(tmp_path: Path) -> AsyncIterator[Service]:
 async def test_no_request_fails_through_a_rolling_restart_and_killed_leaders(
     service: Service, signals: dict[signal.Signals, list[int]]
 ) -> None:
-    with trio.fail_after(90):
+    with progress.fail_if_stalled():
         async with trio.open_nursery() as starting:
             for node in range(3):
                 starting.start_soon(service.start, node)

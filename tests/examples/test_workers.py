@@ -17,6 +17,8 @@ import pytest
 import workers
 from launcher.ports import free_ports
 
+from tests import progress
+
 HOST = "127.0.0.1"
 
 
@@ -35,10 +37,11 @@ class Machine:
         )
         self.processes.append(process)
         assert process.stderr is not None
-        for line in process.stderr:
-            times -= sign in line
-            if not times:
-                return process
+        with progress.kill_if_stalled(process):
+            for line in process.stderr:
+                times -= sign in line
+                if not times:
+                    return process
         raise AssertionError(f"{command} has ended")
 
     def start_node(self) -> subprocess.Popen[str]:
@@ -87,7 +90,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine
     finally:
         for process in machine.processes:
             process.terminate()
-            print(process.communicate(timeout=30)[1])  # shown if the test fails
+            print(progress.communicate(process)[1])  # shown if the test fails
 
 
 @pytest.mark.processes
@@ -98,10 +101,10 @@ def test_workers_share_the_node_of_their_host(machine: Machine) -> None:
         counts = list(threads.map(lambda _: machine.ask("POST", "alice"), range(40)))
         assert sorted(counts) == [*range(1, 41)]
         node.send_signal(signal.SIGTERM)
-        assert node.wait(30) == 0
+        assert progress.wait(node) == 0
         waiting = [threads.submit(machine.ask, "POST", "alice") for _ in range(4)]
         machine.start_node()
         assert sorted(each.result() for each in waiting) == [41, 42, 43, 44]
     assert machine.ask("GET", "alice") == 44
     server.send_signal(signal.SIGTERM)
-    assert server.wait(30) == 0
+    assert progress.wait(server) == 0

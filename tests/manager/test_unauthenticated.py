@@ -14,6 +14,7 @@ import pytest
 import trio
 
 import trioraft
+from tests import progress
 from tests.children import living_child
 from tests.transport.kit import Caller
 from trioraft.transport import Address
@@ -40,7 +41,7 @@ async def test_a_node_restarts_while_a_forked_child_is_alive(tmp_path: Path) -> 
                 await group.propose("y")
             return Address.parse(manager.bound_addresses[0]).port
 
-    with trio.fail_after(30), contextlib.ExitStack() as children:
+    with progress.fail_if_stalled(), contextlib.ExitStack() as children:
         await run(await run(0))
 
 
@@ -125,13 +126,15 @@ async def test_a_node_with_256_descriptors_outlives_3000_silent_strangers_and_a_
 
     refused = Counter[str | bytes | None]()
     try:
-        with trio.fail_after(60):
+        with progress.fail_if_stalled():
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(read_log)
                 address = (await process.stdout.receive_some()).decode().strip()
                 async with trio.open_nursery() as callers:
                     callers.start_soon(be_refused)
                     await trio.to_thread.run_sync(flood, Address.parse(address), 3000)
+                    while refused["wrong-store"] <= 20:
+                        await trio.sleep(0.02)
                     callers.cancel_scope.cancel()
                 await process.stdin.aclose()
                 last = int(await process.stdout.receive_some())
@@ -140,7 +143,6 @@ async def test_a_node_with_256_descriptors_outlives_3000_silent_strangers_and_a_
         process.kill()
         await process.wait()
     assert last > 20, "the group went on"
-    assert refused["wrong-store"] > 20
     lines = Counter(re.sub(r"\d+", "N", line) for line in log.decode().splitlines())
     assert not [line for line, count in lines.items() if count > 1], log.decode()
     assert any("too many unauthenticated" in line for line in lines)

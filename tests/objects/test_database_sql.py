@@ -16,6 +16,7 @@ from typing import Any, ClassVar
 
 import pytest
 
+from tests import progress
 from tests.compat.shared import checkout
 from trioraft import CommandFailedError, ConfigError, QuotaExceededError, StorageError
 from trioraft.objects import command, query
@@ -220,7 +221,7 @@ def test_a_full_disk_is_never_a_result(tmp_path: Path) -> None:
     ):
         pytest.skip("this user cannot mount a small file system")
     program = [sys.executable, "-c", FULL_DISK, tmp_path]
-    subprocess.run([*mount, tmp_path, *program], cwd=ROOT, check=True, timeout=60)
+    progress.run([*mount, tmp_path, *program], cwd=ROOT, check=True)
 
 
 def test_a_first_script_that_exhausts_a_sequence_is_rejected(tmp_path):
@@ -257,7 +258,7 @@ resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 20, 1 << 20))
 with pytest.raises(sqlite3.OperationalError, match="disk I/O error"):
     replica.apply(Call("each", 1, Shop.each.body.pack((write,), {{}})))
 """
-    subprocess.run([sys.executable, "-B", "-c", program], cwd=ROOT, check=True, timeout=60)
+    progress.run([sys.executable, "-B", "-c", program], cwd=ROOT, check=True)
 
 
 @pytest.mark.parametrize("level", [0, 1])
@@ -572,7 +573,7 @@ def replay(code: Path, directory: Path, log: list[Any]) -> list[str]:
     second = REBUILD.format("") + "DROP TABLE a -- skipped"
     if log[0] == "no deferred key":
         first, log = first.replace("DEFERRABLE INITIALLY DEFERRED", ""), log[1:]
-    return subprocess.run(
+    return progress.run(
         [sys.executable, "-c", REPLAY],
         input=repr((str(directory), first, second, log)),
         cwd=code,
@@ -580,7 +581,6 @@ def replay(code: Path, directory: Path, log: list[Any]) -> list[str]:
         capture_output=True,
         text=True,
         check=True,
-        timeout=60,
     ).stdout.splitlines()
 
 

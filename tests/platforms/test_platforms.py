@@ -11,6 +11,7 @@ import pytest
 import trio
 
 import trioraft
+from tests import progress
 from tests.real_node import node
 from trioraft.objects import Counter, Lock, Map, Queue
 
@@ -19,7 +20,7 @@ HERE = Path(__file__).parent
 
 async def run_on(platform, *arguments):
     paths = os.pathsep.join([str(HERE / "site"), str(HERE.parents[1])])
-    with trio.fail_after(120):
+    with progress.fail_if_stalled():
         done = await trio.run_process(
             [sys.executable, *map(str, arguments)],
             env=os.environ | {"PRETEND_PLATFORM": platform, "PYTHONPATH": paths},

@@ -28,6 +28,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings, strategies as st
 from typing_extensions import TypeAliasType, TypedDict as ExtendedDict
 
+from tests import progress
 from trioraft import ConfigError, WireError, register_type
 from trioraft.replicated import SortedDict, converter_for, pack, unpack
 from trioraft.wire import decode_value, encode_value
@@ -141,13 +142,14 @@ print(converter_for(set[frozenset]).to_plain(value, "x"), "pydantic" in sys.modu
 
 @pytest.mark.parametrize("hash_seed", ["1", "2"])
 def test_sets_are_sorted_and_libraries_are_imported_late(hash_seed: str) -> None:
-    output = subprocess.check_output(
+    output = progress.run(
         [sys.executable, "-c", _PROGRAM],
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
         cwd=Path(__file__).parents[2],
         text=True,
-        timeout=100,
-    )
+        stdout=subprocess.PIPE,
+        check=True,
+    ).stdout
     assert output == "[]\n[[], [None, b'e', 2.5, 1, 'd'], ['a', 'b', 'c']] False\n"
 
 

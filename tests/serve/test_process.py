@@ -20,6 +20,7 @@ import pytest
 
 import trioraft
 from examples.launcher.ports import free_ports
+from tests import progress
 from tests.certificates import Mint
 from tests.serve.kit import ALONE, SHOP, write
 from trioraft.serve._logs import JsonFormatter
@@ -28,7 +29,6 @@ from trioraft.serve._systemd import notify, watchdog_interval
 pytestmark = pytest.mark.processes
 
 ROOT = Path(__file__).parents[2]
-SECONDS = 60
 TOKEN = "0123456789abcdef"
 
 
@@ -38,7 +38,6 @@ class Node:
         path = stack.enter_context(tempfile.TemporaryDirectory()) + "/notify"
         self.systemd = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
         self.systemd.bind(path)
-        self.systemd.settimeout(SECONDS)
         self.process = stack.enter_context(
             subprocess.Popen(
                 [*prefix, sys.executable, "-P", "-m", "trioraft", "serve", "--json", *arguments],
@@ -50,19 +49,20 @@ class Node:
         stack.callback(self.process.kill)
 
     def notified(self):
-        return self.systemd.recv(100).decode()
+        return progress.receive(self.systemd).decode()
 
     def logged(self, text):
         """Read the log up to a record with this text. Every line must be JSON."""
-        for line in self.process.stderr:
-            if text in (record := json.loads(line))["message"]:
-                return record
+        with progress.kill_if_stalled(self.process):
+            for line in self.process.stderr:
+                if text in (record := json.loads(line))["message"]:
+                    return record
         pytest.fail(f"the node exited without logging {text!r}")
 
     def stop(self):
         self.process.terminate()
         self.logged("has stopped")
-        assert self.process.wait(SECONDS) == 0
+        assert progress.wait(self.process) == 0
 
 
 @pytest.fixture
@@ -75,7 +75,7 @@ def status_of(url, token=None):
     request = urllib.request.Request(url, headers={"Authorization": f"Bearer {token}"})
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
-        with opener.open(request, timeout=SECONDS) as response:
+        with opener.open(request, timeout=progress.IDLE_SECONDS) as response:
             return response.status
     except urllib.error.HTTPError as error:
         with error:
@@ -99,7 +99,7 @@ def test_a_node_under_systemd(start):
 
     second = start("node.toml")
     assert second.logged(str(Path("data").absolute()))["level"] == "error"
-    assert second.process.wait(SECONDS) == 2
+    assert progress.wait(second.process) == 2
 
     node.process.send_signal(signal.SIGHUP)
     node.logged("no certificates to reload")
@@ -108,7 +108,7 @@ def test_a_node_under_systemd(start):
     node.process.terminate()
     while (state := node.notified()) == "WATCHDOG=1":
         pass
-    assert (state, node.process.wait(SECONDS)) == ("STOPPING=1", 0)
+    assert (state, progress.wait(node.process)) == ("STOPPING=1", 0)
 
 
 @pytest.mark.slow
@@ -116,7 +116,7 @@ def test_a_node_stops_with_its_launcher(start):
     node = start(write(ALONE), "--watch-stdin")
     assert node.notified() == "READY=1"
     node.process.stdin.close()
-    assert (node.notified(), node.process.wait(SECONDS)) == ("STOPPING=1", 0)
+    assert (node.notified(), progress.wait(node.process)) == ("STOPPING=1", 0)
 
 
 @pytest.mark.slow
@@ -154,7 +154,7 @@ def test_a_cluster_with_tls_starts_one_by_one_and_drains(start, tmp_path):
         for node_id in (1, 2, 3):
             nodes[node_id].process.terminate()
             records = [json.loads(line) for line in nodes[node_id].process.stderr]
-            assert nodes[node_id].process.wait(SECONDS) == 0
+            assert progress.wait(nodes[node_id].process) == 0
             roles = [each["message"] for each in records if each.get("group") == group.id]
             assert not roles or "leader in term" not in roles[-1], "it stopped as the leader"
             stops += any("leader in term" in each for each in roles)
@@ -201,10 +201,9 @@ def test_a_missing_notification_socket_is_only_logged(monkeypatch, caplog):
 def test_an_abstract_notification_socket(monkeypatch):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind("")  # the kernel picks an abstract name
-        systemd.settimeout(SECONDS)
         monkeypatch.setenv("NOTIFY_SOCKET", "@" + systemd.getsockname()[1:].decode())
         notify("READY=1")
-        assert systemd.recv(100) == b"READY=1"
+        assert progress.receive(systemd) == b"READY=1"
 
 
 @pytest.mark.slow
@@ -216,4 +215,4 @@ def test_simulated_platforms(start, platform, status, text):
     node = start(write(ALONE), "--watch-stdin", PRETEND_PLATFORM=platform, PYTHONPATH=paths)
     node.process.stdin.close()
     assert text in node.process.stderr.read().decode()
-    assert node.process.wait(SECONDS) == status
+    assert progress.wait(node.process) == status

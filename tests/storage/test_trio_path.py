@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-import subprocess
 import sys
 import threading
 from collections.abc import AsyncIterator
@@ -15,6 +14,7 @@ from typing import Any
 import pytest
 import trio
 
+from tests import progress
 from tests.storage.kit import G1, G2, serving, start_group
 from trioraft import StorageError
 from trioraft._types import EntryId
@@ -218,4 +218,4 @@ assert "inspect_directory" in dir(storage) and not hasattr(storage, "no_such_nam
 from trioraft.storage import *
 assert WalStorage and inspect_directory is storage.inspect_directory and Renewal
 """
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=100)
+    progress.run([sys.executable, "-c", program], check=True)

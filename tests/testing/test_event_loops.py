@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import subprocess
 import sys
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
+from tests import progress
 from trioraft.objects import Counter
 from trioraft.testing import raft_cluster
 
@@ -50,14 +50,12 @@ def outcomes(folder: Path, *options: str) -> dict[str, str]:
     (folder / "pytest.ini").write_text("[pytest]\nmarkers =\n  trio\n  asyncio\n")
     (folder / "test_it.py").write_text(TESTS)
     variables = {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "COLUMNS": "500"}
-    run = subprocess.run(
+    run = progress.run(
         [sys.executable, "-m", "pytest", "-ptrioraft.testing.plugin", "-rA", "--tb=no", *options],
         cwd=folder,
         env={**os.environ, **variables},
         capture_output=True,
         text=True,
-        timeout=100,
-        check=False,
     )
     return dict(re.findall(r"^[A-Z]+ test_it.py::test_(\w+)(.*)$", run.stdout, re.MULTILINE))
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
 import trioraft
+from tests import progress
 
 ROOT = Path(trioraft.__file__).parents[1]
 PAGE = Path(__file__).parents[2] / "docs" / "testing.md"
@@ -24,14 +24,12 @@ def test_the_tests_of_the_guide_pass(tmp_path: Path) -> None:
         (tmp_path / name).write_text(text)
     (tmp_path / "pytest.ini").write_text("[pytest]\npythonpath = .\n")
     options = ["-q", "-p", "trioraft.testing.plugin", "-p", "no:cacheprovider", "--record=run.html"]
-    run = subprocess.run(
+    run = progress.run(
         [sys.executable, "-m", "pytest", *options],
         cwd=tmp_path,
         env={"PYTHONPATH": str(ROOT)},
         capture_output=True,
         text=True,
-        timeout=100,
-        check=False,
     )
     assert run.returncode == 0, run.stdout + run.stderr
     assert "8 passed" in run.stdout

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from tests import progress
+
 ROOT = Path(__file__).parents[2]
 PLUGIN = "trioraft.testing.plugin"
 
@@ -53,14 +55,12 @@ def run_pytest(
     blocked = [
         f"-pno:{each.name}" for each in entry_points(group="pytest11") if each.name != PLUGIN
     ]
-    run = subprocess.run(
+    run = progress.run(
         [sys.executable, "-m", "pytest", *blocked, *options],
         cwd=folder,
         env={**os.environ, "PYTHONPATH": os.pathsep.join([str(folder), str(ROOT)])},
         capture_output=True,
         text=True,
-        timeout=100,
-        check=False,
     )
     assert run.returncode == 0, run.stdout + run.stderr
     return json.loads((folder / "report.json").read_text())
@@ -94,13 +94,8 @@ assert "trioraft.testing" not in sys.modules
 from trioraft.testing import LocalObject, PropertyViolation, check, raft_cluster, simulate
 print(*sys.modules)
 """
-    run = subprocess.run(
-        [sys.executable, "-c", program],
-        cwd=ROOT,
-        stdout=subprocess.PIPE,
-        text=True,
-        timeout=100,
-        check=True,
+    run = progress.run(
+        [sys.executable, "-c", program], cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True
     )
     loaded = set(run.stdout.split())
     assert "trioraft.testing.cluster" in loaded

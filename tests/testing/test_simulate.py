@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 import trio
 
+from tests import progress
 from trioraft import ConfigError, GroupConfig, Replicated, command, query
 from trioraft.testing import PropertyViolation, simulate
 from trioraft.testing.cluster import _simulate, _world
@@ -136,7 +137,7 @@ def test_a_seed_gives_the_same_run_with_another_hash_seed() -> None:
         )
         for hash_seed in ("1", "2")
     ]
-    first, second = (process.communicate(timeout=60)[0] for process in processes)
+    first, second = (progress.communicate(process)[0] for process in processes)
     assert len(first) > 1000
     assert first == second
 

@@ -18,6 +18,8 @@ from typing import Any
 import pytest
 import trio
 
+from tests import progress
+
 _OPTIONS = (
     *("--headless", "--disable-gpu", "--disable-quic", "--no-first-run"),
     *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
@@ -87,19 +89,22 @@ class Browser:
     async def text(self) -> str:
         return str(await self.evaluate("document.body?.innerText ?? ''"))
 
-    async def wait_text(self, wanted: str, seconds: float = 10) -> tuple[float, float]:
+    async def wait_text(self, wanted: str) -> tuple[float, float]:
         """Wait until the page shows a text.
 
         Return the elapsed seconds, and how many of them were spent sleeping between polls. On a
         fast host, the two are nearly equal.
         """
         began, shown, pauses = trio.current_time(), "", 0
-        with trio.move_on_after(seconds):
-            while wanted not in (shown := await self.text()):
-                await trio.sleep(_PAUSE)
-                pauses += 1
-            return trio.current_time() - began, pauses * _PAUSE
-        raise AssertionError(f"{wanted!r} is not there within {seconds} s, but:\n{shown}")
+        try:
+            with progress.fail_if_stalled():
+                while wanted not in (shown := await self.text()):
+                    await trio.sleep(_PAUSE)
+                    pauses += 1
+        except progress.StalledError as error:
+            error.add_note(f"{wanted!r} is not there, but:\n{shown}")
+            raise
+        return trio.current_time() - began, pauses * _PAUSE
 
     async def resize(self, width: int, height: int = 900, *, dark: bool = False) -> None:
         await self.call(

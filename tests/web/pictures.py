@@ -36,11 +36,11 @@ async def main() -> None:
                 nursery.start_soon(write, group)
             await browser.resize(1200, 500)
             await browser.go(url)
-            await browser.wait_text("All is well", 20)
+            await browser.wait_text("All is well")
             await trio.sleep(100)  # until the chart has enough data
             await browser.photograph(f"{DOCS}/page-well.webp")
             await cluster.crash(2, 3)
-            await browser.wait_text("unavailable", 20)
+            await browser.wait_text("unavailable")
             await trio.sleep(8)
             await browser.resize(1200, 500, dark=True)
             await trio.sleep(1)

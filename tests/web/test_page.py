@@ -41,7 +41,7 @@ async def lead(cluster: Cluster, node_id: int) -> None:
 
 
 async def all_is_well(browser: Browser) -> None:
-    await browser.wait_text("All is well", 15)
+    await browser.wait_text("All is well")
 
 
 @asynccontextmanager
@@ -112,7 +112,8 @@ async def test_the_page_reports_each_fault() -> None:
                 port = url.rstrip("/").rpartition(":")[2]
                 assert browser.complaints == []
 
-            await browser.wait_text("This node is not responding", 8)
+            _, pauses = await browser.wait_text("This node is not responding")
+            assert pauses < 8
             async with trioraft.open_http(first.up, f"127.0.0.1:{port}"):
                 await all_is_well(browser)
             nursery.cancel_scope.cancel()

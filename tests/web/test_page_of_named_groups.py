@@ -30,7 +30,7 @@ async def test_rankings_zones_and_a_lost_group() -> None:
         await browser.resize(390)
         async with trioraft.open_http(third, "127.0.0.1:0") as url:
             await browser.go(url)
-            await browser.wait_text("zone eu-2", 20)
+            await browser.wait_text("zone eu-2")
             await browser.wait_text("would not survive the loss of one zone")
             for ranking in ("largest", "busiest"):
                 label = f"document.querySelector('#{ranking} dt').textContent"

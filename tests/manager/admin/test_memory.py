@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from tests import progress
 from tests.web.kit import open_node
 from trioraft.manager import node_report
 from trioraft.manager.admin import _memory
@@ -104,7 +104,5 @@ print(4 * (count - warned_at))
 
 @pytest.mark.parametrize("name", ["RLIMIT_AS", "RLIMIT_DATA"])
 def test_the_warning_comes_a_fifth_before_the_kernel_rejects_memory(name: str) -> None:
-    done = subprocess.run(
-        [sys.executable, "-c", PROGRAM, name], capture_output=True, timeout=60, check=True
-    )
+    done = progress.run([sys.executable, "-c", PROGRAM, name], capture_output=True, check=True)
     assert 68 <= int(done.stdout) <= 84

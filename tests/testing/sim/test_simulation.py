@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 import statistics
-import subprocess
 import sys
 
 import pytest
 
+from tests import progress
 from trioraft.core import _fast_path
 from trioraft.testing import FAULT_WEIGHTS, Schedule, Simulator, Trace, run_seed
 from trioraft.testing.sim._command import compare_paths, main
@@ -44,9 +44,7 @@ def _digest(hash_seed: str, seed: int) -> str:
         "--digest",
     ]
     environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
-    done = subprocess.run(
-        command, env=environment, capture_output=True, text=True, timeout=50, check=True
-    )
+    done = progress.run(command, env=environment, capture_output=True, text=True, check=True)
     return next(line for line in done.stdout.splitlines() if line.startswith("digest "))
 
 

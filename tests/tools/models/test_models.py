@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import trio
 
+from tests import progress
 from trioraft import command
 from trioraft.group import Parking
 from trioraft.objects import AcquireTimeoutError, Lock, Map, Queue
@@ -37,7 +38,9 @@ def test_the_command_prints_totals(pytestconfig: pytest.Config) -> None:
     # In a process of its own, because the pool's resource tracker lives as long as its parent.
     options = "--model=lock", "--first=2", "--seeds=2", "--jobs=2"
     command = [sys.executable, "-m", "tests.tools.models", *options]
-    printed = subprocess.check_output(command, cwd=pytestconfig.rootpath, text=True, timeout=100)
+    printed = progress.run(
+        command, cwd=pytestconfig.rootpath, text=True, stdout=subprocess.PIPE, check=True
+    ).stdout
     assert "lock: 2 of 2 seeds passed" in printed
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import trio
 
-START_SECONDS = 60
+from tests import progress
 
 
 class NodeDownError(Exception):
@@ -39,7 +39,7 @@ class Node:
                 stdout=log,
                 stderr=log,
             )
-        with trio.fail_after(START_SECONDS):
+        with progress.fail_if_stalled():
             while True:
                 self.check()
                 with contextlib.suppress(NodeDownError):

@@ -13,13 +13,13 @@ from typing import Any, Final
 import trio
 
 from examples.launcher.ports import free_ports
+from tests import progress
 from tests.tools.lifecycle.in_process import Outcome
 from tests.tools.models.world import require
 
 from .proxy import Proxies
 
 _TRIORAFT: Final = (sys.executable, "-m", "trioraft")
-_START_SECONDS: Final = 120
 _CONFIG: Final = """\
 data_dir = "data-{node_id}"
 
@@ -90,7 +90,7 @@ class Servers:
         require(was_killed, "failure", f"node {node_id} exited:\n{path.read_text()[-4000:]}")
 
     async def wait_listening(self, node_id: int) -> None:
-        with trio.fail_after(_START_SECONDS):
+        with progress.fail_if_stalled():
             while True:
                 with suppress(OSError):
                     await (await trio.open_tcp_stream("127.0.0.1", self.ports[node_id])).aclose()

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from tests import progress
 from trioraft import Replicated
 from trioraft.replicated.exchange import _entries
 from trioraft.replicated.exchange._timers import Timers
@@ -34,7 +35,9 @@ def test_a_seed_replays_exactly() -> None:
 def test_the_command_prints_totals(pytestconfig: pytest.Config) -> None:
     # In a process of its own, because the pool's resource tracker lives as long as its parent.
     command = [sys.executable, "-m", "tests.tools.transactions", "--seeds=2", "--jobs=2"]
-    printed = subprocess.check_output(command, cwd=pytestconfig.rootpath, text=True, timeout=100)
+    printed = progress.run(
+        command, cwd=pytestconfig.rootpath, text=True, stdout=subprocess.PIPE, check=True
+    ).stdout
     assert "2 of 2 seeds passed" in printed
 
 
