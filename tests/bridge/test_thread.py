@@ -249,6 +249,7 @@ def test_a_call_from_the_loop_thread_is_rejected(bridge: Bridge) -> None:
         bridge.call(call)
 
 
+@pytest.mark.processes
 def test_a_call_from_a_forked_process_is_rejected(bridge: Bridge) -> None:
     def work() -> None:
         with pytest.raises(RuntimeError, match=f"opened in process {os.getppid()}, before it fork"):
@@ -260,6 +261,7 @@ def test_a_call_from_a_forked_process_is_rejected(bridge: Bridge) -> None:
     bridge.call(trio.lowlevel.checkpoint)
 
 
+@pytest.mark.processes
 def test_a_program_ends_although_its_bridge_was_never_closed() -> None:
     program = """
 import threading, trio

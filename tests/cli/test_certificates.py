@@ -62,6 +62,7 @@ def shake_hands(one: TlsConfig, other: TlsConfig) -> None:
         assert server.getpeercert()
 
 
+@pytest.mark.processes
 def test_generated_certificates_pass_strict_verification(authority: Path) -> None:
     ran = run("certificates", "add-node", authority, "--node", "1", "--host", "10.0.0.1")
     assert ran.code == 0
@@ -109,6 +110,7 @@ def _check_with(python: str, tls: TlsConfig) -> None:
     assert ran.stdout == "accepted\n", ran.stderr
 
 
+@pytest.mark.processes
 def test_the_documented_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     manual = Path(__file__).parents[2] / "docs" / "deployment.md"
     monkeypatch.chdir(tmp_path)

@@ -65,6 +65,7 @@ def test_a_system_that_fails_has_no_figures_and_misses_its_targets(
     assert "Skipped: trioraft (all): the node exited" in scenario.table(result)
 
 
+@pytest.mark.processes
 def test_an_unknown_commit_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(SystemExit, match="cannot export 'no such commit'"):
         export("no such commit", tmp_path)

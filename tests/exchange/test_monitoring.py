@@ -224,6 +224,7 @@ async def test_a_blocking_object_is_read_only_between_commands():
 
 
 @pytest.mark.slow
+@pytest.mark.processes
 async def test_the_page_shows_what_a_group_waits_for_as_text():
     name = "<img src=x onerror=alert(1)>" + "x" * 80
     async with open_browser() as browser, open_shops() as (manager, shop):

@@ -23,6 +23,7 @@ from trioraft.wire import Hello, decode_welcome, encode_hello
 from .cluster import Journal
 
 
+@pytest.mark.processes
 async def test_a_node_restarts_while_a_forked_child_is_alive(tmp_path: Path) -> None:
     """A child forked while the node ran holds neither its data directory nor its port."""
 
@@ -96,6 +97,7 @@ def flood(address: Address, count: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.processes
 async def test_a_node_with_256_descriptors_outlives_3000_silent_strangers_and_a_wiped_peer(
     tmp_path: Path,
 ) -> None:

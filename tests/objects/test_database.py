@@ -138,6 +138,7 @@ def photograph(directory: Path, to: Path) -> Path:
 # --- persistence ----------------------------------------------------------------------------------
 
 
+@pytest.mark.processes
 def test_a_process_killed_at_any_step_resumes_from_the_last_batch(tmp_path: Path) -> None:
     calls = [Call("add", 1, {"customer": str(n % 7), "amount": n}) for n in range(12)]
     calls[5] = Call("add", 1, {"customer": "nothing", "amount": None})
@@ -165,6 +166,7 @@ def test_a_process_killed_at_any_step_resumes_from_the_last_batch(tmp_path: Path
         assert replica.rows() == states[12]
 
 
+@pytest.mark.processes
 def test_a_power_cut_loses_only_whole_trailing_batches(tmp_path: Path, seed: int) -> None:
     generator, replica = random.Random(seed), Replica(tmp_path / "orders")
     states = {0: replica.rows()}
@@ -187,6 +189,7 @@ def test_a_power_cut_loses_only_whole_trailing_batches(tmp_path: Path, seed: int
     assert len(seen) > 3
 
 
+@pytest.mark.processes
 def test_a_restore_is_atomic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     source, replica = Replica(tmp_path / "source"), Replica(tmp_path / "orders")
     for n in range(300):
@@ -524,6 +527,7 @@ def test_a_full_disk_rolls_back_to_the_last_batch(replica: Replica) -> None:
     assert replica.rows() == [(1, "Ada", 5), (2, "Bob", 5)]
 
 
+@pytest.mark.processes
 def test_a_corrupt_file_is_reported_with_its_path(replica: Replica) -> None:
     replica.do("add", "Ada", 5)
     path, directory = replica.machine.database_path, replica.directory

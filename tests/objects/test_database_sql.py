@@ -161,6 +161,7 @@ def test_ranking_a_stale_full_text_index_is_a_result(tmp_path, level):
     assert replica.rows() == [(1, "run", 2), (2, "each", 2)]
 
 
+@pytest.mark.processes
 def test_an_index_that_disagrees_with_its_table_is_never_a_result(tmp_path):
     script = FAULTY + "CREATE INDEX i ON orders (customer)"
     replica = start(tmp_path / "a", script)
@@ -213,6 +214,7 @@ assert replica.ask("SELECT length(x) FROM counted WHERE id = 1") == [(5000000,)]
 """
 
 
+@pytest.mark.processes
 def test_a_full_disk_is_never_a_result(tmp_path: Path) -> None:
     mount = ["unshare", "-rm", "sh", "-c", 'mount -t tmpfs -o size=20m none "$0" && exec "$@"']
     if (
@@ -248,6 +250,7 @@ def test_the_second_run_after_full_has_a_memory_limit(tmp_path, monkeypatch):
     assert replica.machine._trioraft_database.writer.value("PRAGMA cache_spill")
 
 
+@pytest.mark.processes
 def test_a_write_error_that_the_method_catches_is_never_a_result(tmp_path: Path) -> None:
     program = f"""
 import resource
@@ -264,6 +267,7 @@ with pytest.raises(sqlite3.OperationalError, match="disk I/O error"):
 @pytest.mark.parametrize("level", [0, 1])
 @pytest.mark.parametrize("name", ["run", "each"])
 @pytest.mark.parametrize("part", ["page", "full-text index"])
+@pytest.mark.processes
 def test_corruption_is_never_a_result(tmp_path: Path, level: int, name: str, part: str) -> None:
     replica = start(tmp_path / "a", FAULTY)
     replica.do("run", "INSERT INTO search (search) VALUES ('rebuild')")
@@ -584,6 +588,7 @@ def replay(code: Path, directory: Path, log: list[Any]) -> list[str]:
     ).stdout.splitlines()
 
 
+@pytest.mark.processes
 def test_level_0_has_the_effects_and_results_of_the_released_code(
     tmp_path: Path, released: Path
 ) -> None:
@@ -618,6 +623,7 @@ def test_level_0_has_the_effects_and_results_of_the_released_code(
         ],
     ],
 )
+@pytest.mark.processes
 def test_a_database_that_stopped_the_released_code_continues(
     tmp_path: Path, released: Path, log: list[Any]
 ) -> None:
@@ -650,6 +656,7 @@ def test_files_are_private_and_stay_where_they_are(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs locks of open file descriptions")
+@pytest.mark.processes
 def test_copying_the_files_in_the_process_does_no_harm(tmp_path: Path) -> None:
     replica = start(tmp_path / "a")
     replica.do("add", "Ada", 1)

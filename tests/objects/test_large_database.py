@@ -81,6 +81,7 @@ trio.run(main)
 
 @pytest.mark.slow
 @pytest.mark.time_limit(60 + STATE_MIB)
+@pytest.mark.processes
 def test_a_database_larger_than_the_memory_is_sent_and_restored(tmp_path: Path) -> None:
     ran = subprocess.run(
         [sys.executable, "-c", PROGRAM, tmp_path, str(STATE_MIB)],

@@ -50,6 +50,7 @@ with trioraft.blocking.connect(sys.argv[1], cluster_id="test") as cluster:
 
 
 @pytest.mark.parametrize("platform", ["win32", "darwin"])
+@pytest.mark.processes
 async def test_clients_and_the_cli_work(platform, tmp_path):
     async with trioraft.open_manager(**node(tmp_path)) as manager:
         for group_id, kind in enumerate([Counter, Lock, Map, Queue], 1):
@@ -72,6 +73,7 @@ except trioraft.ConfigError as error:
 """
 
 
+@pytest.mark.processes
 async def test_every_module_imports_on_windows_and_storage_is_rejected():
     status, text = await run_on("win32", "-c", IMPORT_ALL)
     assert status == 0, text
@@ -105,5 +107,6 @@ trio.run(main)
 """
 
 
+@pytest.mark.processes
 async def test_a_node_on_macos_keeps_its_data(tmp_path):
     assert await run_on("darwin", "-c", NODE, tmp_path) == (0, "1 1\n2 2\n")

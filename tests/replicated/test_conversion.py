@@ -141,6 +141,7 @@ print(converter_for(set[frozenset]).to_plain(value, "x"), "pydantic" in sys.modu
 
 
 @pytest.mark.parametrize("hash_seed", ["1", "2"])
+@pytest.mark.processes
 def test_sets_are_sorted_and_libraries_are_imported_late(hash_seed: str) -> None:
     output = progress.run(
         [sys.executable, "-c", _PROGRAM],

@@ -384,6 +384,7 @@ async def test_reads_and_writes_do_not_block_each_other(
 
 @needs_proc
 @pytest.mark.parametrize("for_log", [False, True])
+@pytest.mark.processes
 async def test_a_forked_child_keeps_no_file_open(for_log: bool, tmp_path: Path) -> None:
     """Otherwise a killed node could not restart while one of its children is alive."""
     disk: Disk = RealDisk()
@@ -401,6 +402,7 @@ async def test_a_forked_child_keeps_no_file_open(for_log: bool, tmp_path: Path) 
 
 
 @needs_proc
+@pytest.mark.processes
 async def test_child_forked_during_startup_does_not_keep_the_lock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

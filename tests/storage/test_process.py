@@ -150,6 +150,7 @@ trio.run(main)
 """
 
 
+@pytest.mark.processes
 def test_a_forked_child_does_not_keep_the_directory_locked(tmp_path: Path) -> None:
     command = [sys.executable, "-c", FORKS_AND_DIES, str(tmp_path)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:

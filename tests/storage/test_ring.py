@@ -262,6 +262,7 @@ async def test_hung_batch_is_abandoned_at_shutdown(
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.processes
 async def test_forked_child_does_not_consume_the_completion(
     disk: Disk, hanging: HangingDisk
 ) -> None:

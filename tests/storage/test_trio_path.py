@@ -210,6 +210,7 @@ async def test_functions_accept_trio_path(tmp_path: Path) -> None:
     assert (raised.value.kind, raised.value.path) == ("foreign", str(base))
 
 
+@pytest.mark.processes
 def test_the_offline_tools_are_imported_on_first_use() -> None:
     program = """
 import sys, trioraft.storage as storage

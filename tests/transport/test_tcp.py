@@ -799,6 +799,7 @@ async def test_next_address_of_a_host_name_is_tried_if_one_fails(
 
 
 @needs_proc
+@pytest.mark.processes
 async def test_a_forked_child_keeps_no_socket_open() -> None:
     """Otherwise a child would keep a killed node's port bound, and hide the kill from its peers."""
     before = open_here()

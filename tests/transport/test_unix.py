@@ -314,6 +314,7 @@ trio.run(main)
 """
 
 
+@pytest.mark.processes
 async def test_file_of_a_killed_process_is_replaced(place: Path) -> None:
     """The file is not replaced while that process is alive, even if it is stopped."""
     path = place / "2"
@@ -341,6 +342,7 @@ async def test_file_of_a_killed_process_is_replaced(place: Path) -> None:
     assert not path.exists()
 
 
+@pytest.mark.processes
 async def test_file_is_not_removed_by_a_forked_child(place: Path) -> None:
     """Even if the child raises through the block in which its parent listens."""
     listener = await open_unix_listener(UnixAddress(f"{place}/2"), 1)

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
 
+import pytest
 import trio
 
 import trioraft
@@ -86,6 +87,7 @@ async def check(
         await all_is_well(browser)
 
 
+@pytest.mark.processes
 async def test_the_page_reports_each_fault() -> None:
     with trio.fail_after(90):
         async with open_browser() as browser, trio.open_nursery() as nursery:

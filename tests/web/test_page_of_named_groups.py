@@ -19,6 +19,7 @@ def placement(node_id: int) -> trioraft.PlacementConfig:
 
 
 @pytest.mark.slow
+@pytest.mark.processes
 async def test_rankings_zones_and_a_lost_group() -> None:
     async with open_browser() as browser, trio.open_nursery() as nursery:
         cluster = Cluster(nursery, groups=0, lazy=True, placement=placement)

@@ -103,6 +103,7 @@ print(4 * (count - warned_at))
 
 
 @pytest.mark.parametrize("name", ["RLIMIT_AS", "RLIMIT_DATA"])
+@pytest.mark.processes
 def test_the_warning_comes_a_fifth_before_the_kernel_rejects_memory(name: str) -> None:
     done = progress.run([sys.executable, "-c", PROGRAM, name], capture_output=True, check=True)
     assert 68 <= int(done.stdout) <= 84
