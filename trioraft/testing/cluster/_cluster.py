@@ -36,8 +36,9 @@ from .._timeline import write_record
 from .._tracebacks import CheckedBlock
 from .._violation import PropertyViolation
 from ._faults import FaultKind, Faults, Incident
-from ._groups import Groups, Node, Program, program_of
+from ._groups import Groups, Program, program_of
 from ._history import NEVER, History
+from ._host import Host
 from ._recording import Recorder
 from ._verdict import check_groups
 from ._world import RunQueue, virtual_world, wall_clock_skew
@@ -104,7 +105,7 @@ class RaftCluster(Generic[T]):
         """The duration of the run in virtual seconds. Set when the run ends."""
         self._program, self._config, self._queue = program, config, queue
         self._nodes = {
-            node_id: Node(node_id, SimulatedDisk(random.Random(f"{seed}/disk {node_id}")))
+            node_id: Host(node_id, SimulatedDisk(random.Random(f"{seed}/disk {node_id}")))
             for node_id in self.node_ids
         }
         for node in self._nodes.values():
@@ -366,14 +367,14 @@ class RaftCluster(Generic[T]):
 
     # --- nodes ------------------------------------------------------------------------------------
 
-    def _node(self, node_id: NodeId) -> Node:
+    def _node(self, node_id: NodeId) -> Host:
         if node_id not in self._nodes:
             raise ConfigError(
                 f"there is no node {repr_of(node_id)}: the nodes are {[*self._nodes]}"
             )
         return self._nodes[node_id]
 
-    async def _serve(self, node: Node, *, task_status: trio.TaskStatus[None]) -> None:
+    async def _serve(self, node: Host, *, task_status: trio.TaskStatus[None]) -> None:
         """Run a node until it is crashed."""
         node.task, node.scope = trio.lowlevel.current_task(), trio.CancelScope()
         wall_clock_skew.set(node.skew)

@@ -1,24 +1,18 @@
-"""The nodes and groups of a test cluster, and what its replicas have yet to do."""
+"""The groups of a test cluster, and what its replicas have yet to do."""
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, TypeAlias
 
-import attrs
-import trio
-
-from ..._errors import ConfigError, GroupNotFoundError, repr_of
+from ..._errors import ConfigError, repr_of
 from ..._types import PLACED_IDS, GroupId, NodeId
 from ...client import PlacedGroup, check_name
 from ...group import RaftGroup
-from ...manager import MultiRaftManager
 from ...replicated import Replicated, calls_of
 from ...replicated.exchange._deferred import name_of
-from ...storage import SimulatedDisk, WalStorage
 from ._history import History
-from ._world import wall_clock_skew
+from ._host import Host
 
 Program: TypeAlias = Mapping[Any, Callable[[], Replicated]]
 """The class of each group, by name or id."""
@@ -50,37 +44,11 @@ def program_of(given: Callable[[], Replicated] | Program, groups: int) -> Progra
     return program
 
 
-@attrs.define(eq=False)
-class Node:
-    """A simulated host, and its node's process while that is running."""
-
-    node_id: NodeId
-    disk: SimulatedDisk
-    skew: float = 0.0
-    """How far the wall clock is ahead, in seconds. Takes effect at the next start."""
-    manager: MultiRaftManager | None = None
-    storage: WalStorage | None = None
-    scope: trio.CancelScope | None = None
-    task: trio.lowlevel.Task | None = None
-
-    def replica(self, group_id: GroupId) -> RaftGroup | None:
-        """Return this node's running replica of a group, which is opened if necessary."""
-        try:
-            return None if self.manager is None else self.manager.get_group(group_id)
-        except GroupNotFoundError:
-            return None
-
-    def wall_time(self) -> float:
-        """Return the time of day on this node, in seconds."""
-        skew = 0.0 if self.task is None else self.task.context.get(wall_clock_skew, 0.0)
-        return time.time() - wall_clock_skew.get() + skew
-
-
 class Groups:
     """What is known about the groups. Named ones may come, move and go during a run."""
 
     def __init__(
-        self, program: Program, nodes: Mapping[NodeId, Node], histories: Mapping[GroupId, History]
+        self, program: Program, nodes: Mapping[NodeId, Host], histories: Mapping[GroupId, History]
     ) -> None:
         self._nodes, self._histories = nodes, histories
         self.makers: Final = {id: make for id, make in program.items() if type(id) is int}
