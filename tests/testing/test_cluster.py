@@ -117,7 +117,7 @@ async def test_diverging_replicas_are_found(program: type[Jobs], text: str) -> N
 
 async def test_lost_writes_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     crash = SimulatedDisk.crash
-    monkeypatch.setattr(SimulatedDisk, "crash", lambda disk: crash(disk, "none"))
+    monkeypatch.setattr(SimulatedDisk, "crash", lambda disk, _keep: crash(disk, "none"))
     with pytest.raises(PropertyViolation, match="this call was acknowledged|But node . has"):
         async with raft_cluster(Jobs, seed=1) as cluster:
             await trio.sleep(5)  # by then the node identities are durable

@@ -12,7 +12,7 @@ import logging
 import os
 import random
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -28,8 +28,9 @@ from trioraft.client import connect_node
 from trioraft.manager import why_not_ready
 from trioraft.objects import Counter as CounterObject, Election, Lock, Map, Queue, Set, _leases
 from trioraft.storage import RealDisk, SimulatedDisk
-from trioraft.testing.cluster._world import _own_modules, _replace, virtual_world
-from trioraft.transport import MemoryNetwork, MemoryTransport
+from trioraft.testing.cluster import _host
+from trioraft.testing.cluster._world import RunQueue, _own_modules, _replace, virtual_world
+from trioraft.transport import MemoryNetwork
 
 from . import shop_v1, shop_v2
 from .faults import SYNC_SECONDS, Faults
@@ -46,28 +47,28 @@ TIMING: Final = trioraft.MultiRaftConfig(heartbeat_interval=1, election_timeout=
 
 
 @attrs.define(eq=False)
-class Host:
-    disk: SimulatedDisk
-    manager: trioraft.MultiRaftManager | None = None
-    power: trio.CancelScope = attrs.Factory(trio.CancelScope)
-    """Cancelled by a power cut."""
+class Host(_host.Host):
     back_at: float = 0.0
     """When the power returns."""
     stopping: trio.Event = attrs.Factory(trio.Event)
     stopped: trio.Event = attrs.Factory(trio.Event)
+
+    async def serve(self, manager: trioraft.MultiRaftManager) -> None:
+        self.manager = manager
+        await self.stopping.wait()
 
 
 class Virtual(Site):
     step_seconds = 1200
     attempts_max = 20
 
-    def __init__(self, directory: Path, nursery: trio.Nursery, seed: int) -> None:
+    def __init__(self, directory: Path, nursery: trio.Nursery, queue: RunQueue, seed: int) -> None:
         super().__init__(directory, nursery)
         self.network = MemoryNetwork(random.Random(f"{seed}/network"))
         self.hosts: dict[int, Host] = {}
         """The hosts whose node should be running."""
         self.events = Counter[str]()
-        self._seed, self._cluster_id = seed, ""
+        self._queue, self._seed, self._cluster_id = queue, seed, ""
         self._disks: dict[int, SimulatedDisk] = {}
 
     def address_of(self, node_id: int) -> str:
@@ -81,7 +82,7 @@ class Virtual(Site):
             disk.sync_seconds, self._disks[node_id] = SYNC_SECONDS, disk
 
     async def start(self, node: Node) -> None:
-        host = self.hosts[node.id] = Host(self._disks[node.id])
+        host = self.hosts[node.id] = Host(node.id, self._disks[node.id], self.network, self._queue)
         self.nursery.start_soon(self._supervise, node, host)
         while host.manager is None:  # noqa: ASYNC110  # it may start several times
             await trio.sleep(0.1)
@@ -89,24 +90,19 @@ class Virtual(Site):
     async def _supervise(self, node: Node, host: Host) -> None:
         """Restart a node after each power cut, until the operator stops it."""
         while not host.stopping.is_set():
-            with trio.CancelScope() as host.power:
-                async with self._open(node, host.disk) as host.manager:
-                    await host.stopping.wait()
+            process = self._boot(node, host)
+            await process()
             host.manager = None
             with trio.move_on_at(host.back_at):
                 await host.stopping.wait()
         host.stopped.set()
 
-    def _open(self, node: Node, disk: SimulatedDisk) -> Any:
+    def _boot(self, node: Node, host: Host) -> Callable[[], Awaitable[None]]:
         classes = [each for each in node.shop.OBJECTS if each is not node.shop.Orders]
         known = node.initial if node.contact is None else (node.id,)
-        return trioraft.open_manager(
-            node_id=node.id,
+        return host.boot(
+            host.serve,
             cluster_id=node.cluster_id,
-            storage=trioraft.WalStorage(
-                trioraft.StorageConfig(base_dir="/data"), disk=disk.mount()
-            ),
-            transport=MemoryTransport(self.network),
             addresses={each: self.address_of(each) for each in known},
             config=TIMING,
             group_config=trioraft.GroupConfig(snapshot_entries=20, keep_entries=5),
@@ -134,10 +130,8 @@ class Virtual(Site):
 
     def cut_power(self, node_id: int, seconds: float) -> None:
         host = self.hosts[node_id]
-        self.network.kill(node_id)
-        self.events["unsynced changes at power cuts"] += host.disk.crash()
-        host.power.cancel()
-        host.manager, host.back_at = None, trio.current_time() + seconds
+        self.events["unsynced changes at power cuts"] += host.crash()
+        host.back_at = trio.current_time() + seconds
 
     async def trioraft(self, *words: object, is_online: bool = True) -> Any:
         command = [*map(str, words), "--json"]
@@ -230,7 +224,7 @@ def run(directory: Path, seed: int, report: Callable[[str], object] = lambda _: 
         with virtual_world(seed) as queue, ExitStack() as stack:
             async with trio.open_nursery() as nursery:
                 queue.on_busy_loop = nursery.cancel_scope.cancel
-                site = Virtual(directory, nursery, seed)
+                site = Virtual(directory, nursery, queue, seed)
                 stack.enter_context(confined(site.network, seed))
                 nursery.start_soon(collect_garbage)
                 nursery.start_soon(Faults(site, seed, report).run)

@@ -122,10 +122,10 @@ class Faults:
 
     async def _pause(self, node_ids: list[int], seconds: float) -> None:
         for node_id in node_ids:
-            self._nodes.pause(node_id)
+            self._nodes.hosts[node_id].pause()
         await trio.sleep(seconds)
         for node_id in node_ids:
-            self._nodes.resume(node_id)
+            self._nodes.hosts[node_id].resume()
 
     async def _lose(self, _node_ids: list[int], seconds: float) -> None:
         network = self._nodes.network

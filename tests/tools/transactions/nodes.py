@@ -14,8 +14,9 @@ import trio
 import trioraft
 from tests.tools.models.world import require
 from trioraft.storage import SimulatedDisk
+from trioraft.testing.cluster import _host
 from trioraft.testing.cluster._world import RunQueue, wall_clock_skew
-from trioraft.transport import MemoryNetwork, MemoryTransport
+from trioraft.transport import MemoryNetwork
 
 from .account import Account
 from .checks import Entry, Journals
@@ -41,15 +42,14 @@ class _Network(MemoryNetwork):
 
 
 @attrs.define(eq=False)
-class Host:
-    disk: SimulatedDisk
-    skew: float = 0.0
-    manager: trioraft.MultiRaftManager | None = None
+class Host(_host.Host):
     nursery: trio.Nursery | None = None
     """For callers that are part of the node's process."""
-    scope: trio.CancelScope | None = None
-    """None while the host is down."""
-    task: trio.lowlevel.Task | None = None
+
+    async def serve(self, manager: trioraft.MultiRaftManager) -> None:
+        self.manager = manager
+        async with trio.open_nursery() as self.nursery:
+            await trio.sleep_forever()
 
 
 class Nodes:
@@ -57,11 +57,14 @@ class Nodes:
         self.network: Final = _Network(random.Random(f"{seed}/network"))
         self.network.set_delay(DELAY)
         self.hosts: Final = {
-            each: Host(SimulatedDisk(random.Random(f"{seed}/disk {each}"))) for each in NODES
+            each: Host(
+                each, SimulatedDisk(random.Random(f"{seed}/disk {each}")), self.network, queue
+            )
+            for each in NODES
         }
         self.totals: Final = Counter[str]()
         self.group_ids: Final[dict[str, int]] = {}
-        self._nursery, self._queue = nursery, queue
+        self._nursery = nursery
         self._longest: dict[str, list[Entry]] = {}
         rng = random.Random(f"{seed}/snapshots")
         self._config = trioraft.GroupConfig(snapshot_entries=rng.choice((25, 1000)), keep_entries=3)
@@ -80,29 +83,16 @@ class Nodes:
         """Start a node, unless it is running."""
         host = self.hosts[node_id]
         if host.scope is None:
-            host.scope = trio.CancelScope()
-            self._nursery.start_soon(self._serve, node_id, host, host.scope)
-
-    async def _serve(self, node_id: int, host: Host, scope: trio.CancelScope) -> None:
-        host.task = trio.lowlevel.current_task()
-        wall_clock_skew.set(host.skew)
-        with scope:
-            async with (
-                trioraft.open_manager(
-                    node_id=node_id,
-                    cluster_id=_CLUSTER_ID,
-                    storage=trioraft.WalStorage(
-                        trioraft.StorageConfig(base_dir="/data"), disk=host.disk.mount()
-                    ),
-                    transport=MemoryTransport(self.network, _TRANSPORT),
-                    addresses=_ADDRESSES,
-                    config=TIMING,
-                    group_config=self._config,
-                    placement=trioraft.PlacementConfig(objects=[Account], directory=NODES[:3]),
-                ) as host.manager,
-                trio.open_nursery() as host.nursery,
-            ):
-                await trio.sleep_forever()
+            process = host.boot(
+                host.serve,
+                _TRANSPORT,
+                cluster_id=_CLUSTER_ID,
+                addresses=_ADDRESSES,
+                config=TIMING,
+                group_config=self._config,
+                placement=trioraft.PlacementConfig(objects=[Account], directory=NODES[:3]),
+            )
+            self._nursery.start_soon(process)
 
     def crash(self, node_id: int, *, is_power_cut: bool) -> None:
         """Kill a node. Unsynced writes may be lost only in a power cut."""
@@ -115,19 +105,8 @@ class Nodes:
             self.totals["elections"] += counters.elections
             self.totals["snapshots taken"] += counters.snapshots_taken
             self.totals["snapshots sent"] += counters.snapshots_sent
-        self.network.kill(node_id)
-        host.disk.crash("random" if is_power_cut else "all")
-        host.scope.cancel()
-        self.resume(node_id)  # paused tasks cannot be cancelled
-        host.scope = host.manager = host.nursery = host.task = None
-
-    def pause(self, node_id: int) -> None:
-        if (task := self.hosts[node_id].task) is not None:
-            self._queue.pause(task)
-
-    def resume(self, node_id: int) -> None:
-        if (task := self.hosts[node_id].task) is not None:
-            self._queue.resume(task)
+        host.crash("random" if is_power_cut else "all")
+        host.nursery = None
 
     def set_clock(self, node_id: int, ahead: float) -> None:
         """Make a host's wall clock jump, even while its node runs."""

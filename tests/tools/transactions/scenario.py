@@ -176,7 +176,7 @@ def run_seed(seed: int, faults: int = FAULTS, *, is_verbose: bool = False) -> Co
                     totals = await Scenario(nodes, seed, report).run(faults)
                 finally:
                     for node_id in NODES:
-                        nodes.resume(node_id)
+                        nodes.hosts[node_id].resume()
                     require(not log.errors, "failure", "\n".join(log.errors[:3]))
                 for node_id in NODES:
                     nodes.crash(node_id, is_power_cut=False)

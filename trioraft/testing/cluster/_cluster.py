@@ -25,13 +25,13 @@ from ..._types import GroupId, NodeId
 from ...client import Cluster, connect
 from ...client._placed import is_named
 from ...core import GroupConfig
-from ...manager import MultiRaftManager, PlacementConfig, open_manager
+from ...manager import MultiRaftManager, PlacementConfig
 from ...manager._hosting import Hosting
 from ...objects import untyped
 from ...replicated import Replicated, calls_of
 from ...replicated._context import DELAY_MAX
-from ...storage import SimulatedDisk, StorageConfig, WalStorage
-from ...transport import MemoryNetwork, MemoryTransport
+from ...storage import SimulatedDisk
+from ...transport import MemoryNetwork
 from .._timeline import write_record
 from .._tracebacks import CheckedBlock
 from .._violation import PropertyViolation
@@ -41,7 +41,7 @@ from ._history import NEVER, History
 from ._host import Host
 from ._recording import Recorder
 from ._verdict import check_groups
-from ._world import RunQueue, virtual_world, wall_clock_skew
+from ._world import RunQueue, virtual_world
 
 T = TypeVar("T", bound=Replicated)
 U = TypeVar("U", bound=Replicated)
@@ -105,7 +105,9 @@ class RaftCluster(Generic[T]):
         """The duration of the run in virtual seconds. Set when the run ends."""
         self._program, self._config, self._queue = program, config, queue
         self._nodes = {
-            node_id: Host(node_id, SimulatedDisk(random.Random(f"{seed}/disk {node_id}")))
+            node_id: Host(
+                node_id, SimulatedDisk(random.Random(f"{seed}/disk {node_id}")), self.network, queue
+            )
             for node_id in self.node_ids
         }
         for node in self._nodes.values():
@@ -219,12 +221,8 @@ class RaftCluster(Generic[T]):
     async def crash(self, node_id: NodeId) -> None:
         """Simulate a power cut on a node. Writes that were not synced may be lost."""
         node = self._node(node_id)
-        if node.scope is not None and node.manager is not None:
-            self.network.kill(node_id)
-            self.reached["changes that a crash has lost"] += node.disk.crash()
-            node.scope.cancel()
-            node.manager, node.storage = None, None
-            self.resume(node_id)  # paused tasks cannot be cancelled
+        if node.manager is not None:
+            self.reached["changes that a crash has lost"] += node.crash()
         await trio.lowlevel.checkpoint()
 
     async def restart(self) -> None:
@@ -236,14 +234,12 @@ class RaftCluster(Generic[T]):
     def pause(self, node_id: NodeId) -> None:
         """Freeze a node until `resume`, like SIGSTOP."""
         node = self._node(node_id)
-        if node.task is not None and node.manager is not None:
-            self._queue.pause(node.task)
+        if node.manager is not None:
+            node.pause()
 
     def resume(self, node_id: NodeId) -> None:
         """Resume a paused node. Its clock has advanced in the meantime."""
-        node = self._node(node_id)
-        if node.task is not None:
-            self._queue.resume(node.task)
+        self._node(node_id).resume()
 
     def slow_disk(self, node_id: NodeId, seconds: float = _SYNC_SECONDS) -> None:
         """Make each sync on a node take `seconds`. Omit `seconds` to restore normal speed."""
@@ -376,36 +372,32 @@ class RaftCluster(Generic[T]):
 
     async def _serve(self, node: Host, *, task_status: trio.TaskStatus[None]) -> None:
         """Run a node until it is crashed."""
-        node.task, node.scope = trio.lowlevel.current_task(), trio.CancelScope()
-        wall_clock_skew.set(node.skew)
-
-        node.storage = WalStorage(StorageConfig(base_dir="/data"), disk=node.disk.mount())
 
         def make_machine(group_id: GroupId) -> Replicated:
             machine = self._groups.makers[group_id]()
             self._recorder.watch(group_id, machine)
             return machine
 
-        with node.scope:
-            async with open_manager(
-                node_id=node.node_id,
-                cluster_id=CLUSTER_ID,
-                storage=node.storage,
-                transport=MemoryTransport(self.network),
-                addresses={node_id: f"node-{node_id}:1" for node_id in self.node_ids},
-                machine_factory=make_machine,
-                placement=self._placement,
-                group_config=self._config,
-                generator=random.Random(f"{self.seed}/node {node.node_id}"),
-            ) as manager:
-                for group_id in self._groups.numbered:
-                    await manager.add_group(group_id, members=self.node_ids)
-                node.manager = manager
-                task_status.started()
-                try:
-                    await trio.sleep_forever()
-                finally:
-                    self._count(manager)
+        async def serve(manager: MultiRaftManager) -> None:
+            for group_id in self._groups.numbered:
+                await manager.add_group(group_id, members=self.node_ids)
+            node.manager = manager
+            task_status.started()
+            try:
+                await trio.sleep_forever()
+            finally:
+                self._count(manager)
+
+        process = node.boot(
+            serve,
+            cluster_id=CLUSTER_ID,
+            addresses={node_id: f"node-{node_id}:1" for node_id in self.node_ids},
+            machine_factory=make_machine,
+            placement=self._placement,
+            group_config=self._config,
+            generator=random.Random(f"{self.seed}/node {node.node_id}"),
+        )
+        await process()
 
     @contextmanager
     def _watching_named_groups(self) -> Iterator[None]:
