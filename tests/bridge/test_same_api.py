@@ -76,7 +76,11 @@ def required(returned):
         value for each in (trioraft, trioraft.objects) for _, value in inspect.getmembers(each)
     ]
     kinds = {kind for kind in (*filter(inspect.isclass, exported), *returned) if is_handle(kind)}
-    functions = {f"trioraft.{name}" for name, _ in inspect.getmembers(trioraft, inspect.isfunction)}
+    functions = {
+        f"trioraft.{name}"
+        for name, _ in inspect.getmembers(trioraft, inspect.isfunction)
+        if not name.startswith("_")
+    }
     return {*functions, *(name for kind in kinds for name in operations_of(kind))} - NOT_OPERATIONS
 
 
