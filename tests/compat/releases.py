@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import compileall
+import functools
 import io
 import json
 import os
@@ -29,25 +30,33 @@ class NoHistoryError(Exception):
     """A release is not available: this is a source archive or a shallow clone."""
 
 
+@functools.cache
+def why_no_history() -> str | None:
+    """Return why the releases are not available, or None if they are."""
+    # Without the first check, git would use a repository in which the source archive was unpacked.
+    if not (ROOT / ".git").exists():
+        cause = "this is not a clone"
+    elif shutil.which("git") is None:
+        cause = "git is not installed"
+    elif _git("cat-file", "-e", f"{RELEASES[0]}^{{commit}}").returncode == 0:
+        return None
+    elif _git("rev-parse", "--is-shallow-repository").stdout.strip() == b"true":
+        cause = "this clone is shallow: run `git fetch --unshallow`"
+    else:
+        cause = f"this repository lacks the commit {RELEASES[0]}"
+    return f"earlier releases come from the git history, but {cause}"
+
+
 def unpack(into: Path, commit: str = RELEASES[-1]) -> None:
     """Extract a release into a directory, and byte-compile its library.
 
     Raises:
-        NoHistoryError: the history that contains it is missing. A full clone must have it.
+        NoHistoryError: see `why_no_history`.
     """
-    missing = f"release {commit} needs the git history, but"
-    # Without this check, git would use a repository in which the source archive was unpacked.
-    if not (ROOT / ".git").exists():
-        raise NoHistoryError(f"{missing} this is not a clone")
-    if shutil.which("git") is None:
-        raise NoHistoryError(f"{missing} git is not installed")
+    if reason := why_no_history():
+        raise NoHistoryError(reason)
     packed = _git("archive", "--format=zip", commit, "trioraft", "examples", "docs/api.rst")
-    if packed.returncode:
-        if _git("rev-parse", "--is-shallow-repository").stdout.strip() == b"true":
-            raise NoHistoryError(f"{missing} this clone is shallow: run `git fetch --unshallow`")
-        if _git("cat-file", "-e", f"{RELEASES[0]}^{{commit}}").returncode:
-            raise NoHistoryError(f"{missing} this repository has another history")
-        raise RuntimeError(f"git cannot export {commit}: {packed.stderr.decode()}")
+    assert packed.returncode == 0, packed.stderr
     with zipfile.ZipFile(io.BytesIO(packed.stdout)) as archive:
         archive.extractall(into)
     # With PYTHONDONTWRITEBYTECODE, each process would otherwise compile the library again.

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from .releases import NoHistoryError, unpack
+from .releases import unpack, why_no_history
 
 
 def build_once(
@@ -35,9 +35,12 @@ def build_once(
         return path, json.loads(result.read_text())
 
 
+def require_history() -> None:
+    if reason := why_no_history():
+        pytest.skip(reason)
+
+
 def checkout(factory: pytest.TempPathFactory, commit: str) -> Path:
     """Return the code of a commit, or skip the test if there is no history."""
-    try:
-        return build_once(factory, commit, lambda path: unpack(path, commit))[0]
-    except NoHistoryError as error:
-        pytest.skip(str(error))
+    require_history()
+    return build_once(factory, commit, lambda path: unpack(path, commit))[0]
