@@ -87,17 +87,17 @@ async def _run(config: NodeConfig, watch_stdin: bool) -> None:
                 timeout = config.manager.shutdown_timeout + _EXIT_MARGIN
                 arguments = trio.lowlevel.current_trio_token(), requests.stop, timeout
                 threading.Thread(target=_watch_stdin, args=arguments, daemon=True).start()
-            async with open_node(config) as manager, trio.open_nursery() as nursery:
-                nursery.start_soon(_reload_on_request, manager, requests, config.tls is not None)
-                nursery.start_soon(_freeze_groups, manager)
+            async with open_node(config) as manager, trio.open_nursery() as tasks:
+                tasks.start_soon(_reload_on_request, manager, requests, config.tls is not None)
+                tasks.start_soon(_freeze_groups, manager)
                 if (interval := watchdog_interval()) is not None:
-                    nursery.start_soon(_feed_watchdog, manager, interval)
+                    tasks.start_soon(_feed_watchdog, manager, interval)
                 # NB: do not wait for a quorum. The peers may be started only after this node is up.
                 notify("READY=1")
                 await requests.stop.wait()
                 notify("STOPPING=1")
                 _log.info("node %d is handing over its groups and stopping", config.node_id)
-                nursery.cancel_scope.cancel()
+                tasks.cancel_scope.cancel()
             _log.info("node %d has stopped", config.node_id)
             nursery.cancel_scope.cancel()
 
