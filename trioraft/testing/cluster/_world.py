@@ -22,6 +22,7 @@ from typing import Any, Final, cast
 import outcome
 import trio
 import trio.testing
+from trio import _path as trio_path  # has its own reference to `run_sync`
 from trio._core import _run as trio_run  # Trio has no public API for task order
 
 EPOCH: Final = 1_800_000_000.0
@@ -103,14 +104,16 @@ def virtual_world(seed: int) -> Iterator[RunQueue]:
     runner.clock = mock = trio.testing.MockClock()
     mock.jump(clock.current_time())  # keeps enclosing deadlines valid
     mock.autojump_threshold = 0
-    # NB: patch only the library. Other threads would draw from `work` and break determinism.
-    work = _CpuClock(mock.current_time, random.Random(f"{seed}/work"))
-    replaced = _replace({time.perf_counter: work.now}, _own_modules())
-    replaced += _replace(_clocks(mock.current_time), [time, *_own_modules()])
-    replaced += _replace(
-        {trio.to_thread.run_sync: _run_in_thread, trio.from_thread.run: _call_back},
-        [trio.to_thread, trio.from_thread, *_own_modules()],
-    )
+    shared = _clocks(mock) | {
+        trio.to_thread.run_sync: _run_in_thread,
+        trio.from_thread.run: _call_back,
+    }
+    # NB: only the library gets the CPU clock. Other threads would draw from it at random moments.
+    own = shared | {time.perf_counter: _cpu_clock(mock, random.Random(f"{seed}/work"))}
+    originals = {new: old for old, new in (*shared.items(), *own.items())}
+    others = [time, trio.to_thread, trio.from_thread, trio_path]
+    _replace(shared, others)
+    _replace(own, _own_modules())
     order = trio_run._r, trio_run._ALLOW_DETERMINISTIC_SCHEDULING
     trio_run._r = random.Random(seed)
     trio_run._ALLOW_DETERMINISTIC_SCHEDULING = True  # type: ignore[misc]  # as Hypothesis does
@@ -118,51 +121,52 @@ def virtual_world(seed: int) -> Iterator[RunQueue]:
         yield run_queue
     finally:
         trio_run._r, trio_run._ALLOW_DETERMINISTIC_SCHEDULING = order  # type: ignore[misc]  # as above
-        for module, name, value in replaced:
-            setattr(module, name, value)
+        # This includes modules that were first imported inside the block.
+        _replace(originals, [*others, *_own_modules()])
         runner.clock, runner.clock_autojump_threshold = clock, threshold
         runner.runq = before
         before.clear()
         before.extend(run_queue)
 
 
-def _clocks(now: Callable[[], float]) -> dict[Any, Any]:
-    """Return replacements for the clock functions of the `time` module."""
+def _clocks(clock: trio.abc.Clock) -> dict[Any, Any]:
+    """Return replacements for the clock functions of the `time` module. No two are the same object,
+    so that each can be mapped back.
+    """
 
     def wall() -> float:
-        return EPOCH + now() + wall_clock_skew.get()
+        return EPOCH + clock.current_time() + wall_clock_skew.get()
 
-    clocks: dict[Any, Any] = {
-        time.time: wall,
-        time.time_ns: lambda: int(wall() * 1e9),
-        time.monotonic: now,
-        time.monotonic_ns: lambda: int(now() * 1e9),
-        time.perf_counter: now,
-        time.perf_counter_ns: lambda: int(now() * 1e9),
-    }
+    clocks: dict[Any, Any] = {time.time: wall, time.time_ns: lambda: int(wall() * 1e9)}
+    for name in ("monotonic", "perf_counter", "thread_time"):
+        clocks[getattr(time, name)] = lambda: float(clock.current_time())
+        clocks[getattr(time, f"{name}_ns")] = lambda: int(clock.current_time() * 1e9)
     if hasattr(time, "clock_gettime"):  # not on Windows
-        clocks[time.clock_gettime] = lambda _: now()
+        clocks[time.clock_gettime] = lambda _: clock.current_time()
     return clocks
 
 
-class _CpuClock:
-    """A clock that simulates CPU time: usually none, occasionally a few milliseconds.
+def _cpu_clock(clock: trio.abc.Clock, rng: random.Random) -> Callable[[], float]:
+    """Return a `time.perf_counter` that simulates CPU time. It is usually at virtual time, and
+    occasionally a few milliseconds ahead.
 
     Without it, no time would pass between checkpoints, and the library's time budgets would never
     run out.
     """
+    last = 0.0
 
-    def __init__(self, now: Callable[[], float], rng: random.Random) -> None:
-        self._now, self._rng, self._last = now, rng, 0.0
+    def now() -> float:
+        nonlocal last
+        last = max(last, clock.current_time() + rng.choice(_WORK_SECONDS))
+        return last
 
-    def now(self) -> float:
-        """Replace `time.perf_counter`. At most a few milliseconds ahead of virtual time."""
-        self._last = max(self._last, self._now() + self._rng.choice(_WORK_SECONDS))
-        return self._last
+    return now
 
 
 def _own_modules() -> list[ModuleType]:
-    return [module for name, module in sys.modules.items() if name.startswith("trioraft.")]
+    """Return the library's modules, except this one, which must keep its replacements."""
+    modules = list(sys.modules.items())
+    return [module for name, module in modules if name.startswith("trioraft.") and name != __name__]
 
 
 def _replace(functions: dict[Any, Any], modules: list[ModuleType]) -> list[tuple[Any, str, Any]]:
