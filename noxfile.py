@@ -19,9 +19,13 @@ from packaging.requirements import Requirement
 from packaging.version import Version
 
 nox.needs_version = ">=2024.4.15"
-nox.options.sessions = ["tests", "lint", "typing"]
+nox.options.sessions = ["tests", "long", "lint", "typing"]
 nox.options.reuse_existing_virtualenvs = True
 nox.options.error_on_external_run = True
+
+# Without cached bytecode, every worker and every process that a test starts would compile the
+# library again.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 ROOT = Path(__file__).parent
 CONSTRAINTS = str(ROOT / "requirements" / "constraints.txt")
@@ -29,10 +33,11 @@ GROUPS = nox.project.load_toml("pyproject.toml")
 PROJECT = GROUPS["project"]
 
 # Three workers even on two cores, because cluster tests often wait for their child processes.
-WORKERS = ("-n", "3")
+# Each gets consecutive tests, so that it rarely repeats the module fixtures of another.
+WORKERS = ("-n", "3", "--dist=worksteal")
 
-# This many slow tests take up to about 90 seconds on two cores.
-SLOW_SAMPLE = 16
+# This many slow tests take up to about a minute on two cores.
+SLOW_SAMPLE = 8
 
 # These layers decide what is committed and decode untrusted input, so every branch needs a test.
 FULLY_COVERED = ("trioraft/core/*", "trioraft/wire/*")
@@ -59,18 +64,18 @@ def install(session: nox.Session, *groups: str, project: bool = True) -> None:
 
 @nox.session
 def tests(session: nox.Session) -> None:
-    """Run the tests that are not marked slow. ``-- -m slow`` runs the others."""
+    """Run the fast tests, and one test of real processes per main feature."""
     install(session, "test")
-    selection = session.posargs or ("-m", "not slow")
-    session.run("python", "-m", "pytest", *WORKERS, "--durations=15", *selection)
+    selection = session.posargs or ("-m", "not long and not slow")
+    session.run("python", "-m", "pytest", *WORKERS, "--durations=5", *selection)
 
 
 @nox.session
-def slow_sample(session: nox.Session) -> None:
-    """Run a fixed sample of the slow tests."""
-    install(session, "test")
-    selection = ("-m", "slow", f"--sample={SLOW_SAMPLE}", *session.posargs)
-    session.run("python", "-m", "pytest", *WORKERS, "--durations=5", *selection)
+def long(session: nox.Session) -> None:
+    """Run the tests that `tests` leaves out, with a fixed sample of the slow ones."""
+    install(session, "test-full")
+    selection = ("-m", "long or slow", f"--sample={SLOW_SAMPLE}", *session.posargs)
+    session.run("python", "-m", "pytest", *WORKERS, "--durations=15", *selection)
 
 
 # Tests that together exercise every dependency, including those of the extras.

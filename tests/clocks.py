@@ -1,49 +1,92 @@
-"""Virtual time that waits for worker threads."""
+"""The fixture `virtual_time`, in which a seed determines every step of an in-memory cluster."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Awaitable, Callable
-from typing import Any
+import functools
+import gc
+import random
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, cast
+from unittest.mock import patch
 
 import pytest
 import trio
 import trio.testing
 
+from trioraft.objects import _leases
+from trioraft.storage import RealDisk
+from trioraft.testing.cluster._world import virtual_world
+
+
+@contextmanager
+def repeatable(seed: int) -> Iterator[None]:
+    """Remove what `virtual_world` leaves to chance, because it is not the library's to change in
+    a user's test: the system's randomness, the garbage collector, and the log's own thread.
+    """
+    rng, seed_generator = random.Random(f"{seed}/system"), random.Random.seed
+
+    def seed_from_run(self: random.Random, value: Any = None) -> None:
+        seed_generator(self, rng.getrandbits(64) if value is None else value)
+
+    async def without_log_thread(self: RealDisk, directory: str, **_: Any) -> RealDisk:
+        return self
+
+    _leases._RANDOM.seed(seed)
+    # A collection clears weak caches, and starts a task for each abandoned async generator.
+    gc.disable()
+    try:
+        with (
+            patch("random._urandom", rng.randbytes),
+            patch("os.urandom", rng.randbytes),
+            patch("random.Random.seed", seed_from_run),
+            patch.object(RealDisk, "for_log", without_log_thread),
+        ):
+            yield
+    finally:
+        gc.enable()
+
+
+def run_virtual(seed: int, test: Callable[[], Awaitable[Any]], **options: Any) -> Any:
+    """Like `trio.run`, but in a virtual world in which the seed determines every step."""
+
+    async def main() -> Any:
+        await trio.testing.wait_all_tasks_blocked()  # Trio's own tasks start in a random order
+        with virtual_world(seed):
+            return await test()
+
+    with repeatable(seed):
+        return trio.run(main, **options | {"clock": trio.testing.MockClock()})
+
 
 @pytest.fixture
-def thread_clock(monkeypatch: pytest.MonkeyPatch) -> trio.testing.MockClock:
-    """An autojumping clock that does not jump while a worker thread is busy."""
-    clock = trio.testing.MockClock(autojump_threshold=0)
-    to_thread, from_thread = trio.to_thread.run_sync, trio.from_thread.run
-    working = 0
+def virtual_time(request: pytest.FixtureRequest, seed: int) -> None:
+    """Run the test and its async fixtures with `run_virtual`."""
+    mark = pytest.mark.trio(run=functools.partial(run_virtual, seed))
+    request.node.add_marker(mark, append=False)  # pytest-trio uses the first mark
 
-    def change(by: int) -> None:
-        nonlocal working
-        working += by
-        clock.autojump_threshold = math.inf if working else 0
 
-    async def run_sync(function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-        change(1)
-        try:
-            return await to_thread(function, *arguments, **options)
-        finally:
-            change(-1)
+def jump(seconds: float) -> None:
+    """Advance virtual time without running any task, as blocking code would."""
+    cast(trio.testing.MockClock, trio.lowlevel.current_clock()).jump(seconds)
 
-    def run(function: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
-        async def call() -> Any:
-            # The thread now waits for tasks, which may be waiting for the clock.
-            change(-1)
-            try:
-                return await function(*arguments)
-            finally:
-                change(1)
 
-        return from_thread(call)
+class Gate:
+    """Hangs a worker thread until the test calls `set`. A `threading.Event` would stop the event
+    loop too, which does not run beside a thread in virtual time.
+    """
 
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_sync)
-    monkeypatch.setattr(trio.from_thread, "run", run)
-    # This threshold is in real time, so a garbage collection or a busy host would make a node
-    # report a blocked event loop. A test of that report sets the threshold itself.
-    monkeypatch.setattr("trioraft.group._applier.SLOW_SECONDS", math.inf)
-    return clock
+    def __init__(self) -> None:
+        self.reached, self._opened = trio.Event(), trio.Event()
+
+    def set(self) -> None:
+        self._opened.set()
+
+    def wait(self) -> bool:
+        return trio.from_thread.run(self._wait)
+
+    async def _wait(self) -> bool:
+        self.reached.set()
+        with trio.CancelScope(shield=True):  # a thread cannot be cancelled
+            await self._opened.wait()
+        return True

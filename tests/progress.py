@@ -3,7 +3,7 @@
 This process and its descendants count as progressing while one of their threads runs, or waits for
 a CPU or a disk. So a busy host makes a wait longer, but does not fail it. Nodes that are stuck
 sleep between their heartbeats, which does fail it. A loop that spins forever is left to the time
-limit in ``conftest.py``. Without ``/proc``, all time counts as idle.
+limit in ``limits.py``. Without ``/proc``, all time counts as idle.
 """
 
 from __future__ import annotations

@@ -175,7 +175,7 @@ async def test_index() -> None:
     assert sum(local.call(local.object.sell) for _ in range(110)) == 100
 
 
-async def test_replicated_objects(autojump_clock):
+async def test_replicated_objects(virtual_time):
     async with nodes() as (managers, _):
         counter = Counter()
         await managers[1].add_group(7, counter, members={1})
@@ -194,7 +194,7 @@ async def test_replicated_objects(autojump_clock):
             assert await orders.tracking_code("a17") == "X1"
 
 
-async def test_typed_values(autojump_clock: trio.testing.MockClock) -> None:
+async def test_typed_values(virtual_time: None) -> None:
     """One log is applied by each of the page's three releases in turn."""
     page, names = "typed_values.md", {"__name__": __name__}
     await run(page, names, only=slice(2))
@@ -227,7 +227,7 @@ async def test_typed_values(autojump_clock: trio.testing.MockClock) -> None:
         assert [order.cents for order in shop.orders_in_cents.values()] == [110, 220]
 
 
-async def test_groups(autojump_clock: trio.testing.MockClock) -> None:
+async def test_groups(virtual_time: None) -> None:
     async with nodes(1, 2, 3, 4, 5) as (managers, _):
         for node_id, manager in managers.items():
             if node_id in (2, 3):
@@ -248,7 +248,7 @@ async def test_groups(autojump_clock: trio.testing.MockClock) -> None:
         assert await names["counter"].add(1) == 1
 
 
-async def test_clients(autojump_clock: trio.testing.MockClock) -> None:
+async def test_clients(virtual_time: None) -> None:
     """The page's complete programs run in bridge/test_documented_programs.py."""
     programs = [block.code.startswith("import ") for block in blocks("clients.md", "python")]
     async with nodes(1, 2) as (managers, network):
@@ -262,7 +262,7 @@ async def test_clients(autojump_clock: trio.testing.MockClock) -> None:
             assert names["clients"]["report"] == trioraft.Rights({"query"})
 
 
-async def test_state_machines(autojump_clock: trio.testing.MockClock) -> None:
+async def test_state_machines(virtual_time: None) -> None:
     class Total(trioraft.StateMachine):
         total = 0
 
@@ -281,7 +281,7 @@ async def test_state_machines(autojump_clock: trio.testing.MockClock) -> None:
         assert seen == [3, 4]
 
 
-async def test_sqlite(tmp_path: Path) -> None:
+async def test_sqlite(virtual_time: None, tmp_path: Path) -> None:
     config = trioraft.MultiRaftConfig(heartbeat_interval=0.02, election_timeout=0.1)
     options = node(1, trioraft.MemoryNetwork())
     options["storage"] = trioraft.WalStorage(trioraft.StorageConfig(base_dir=tmp_path / "node"))
@@ -292,9 +292,7 @@ async def test_sqlite(tmp_path: Path) -> None:
             assert await names["orders"].total("Ada") == 5
 
 
-async def test_builtin_types(
-    autojump_clock: trio.testing.MockClock, capsys: pytest.CaptureFixture[str]
-) -> None:
+async def test_builtin_types(virtual_time: None, capsys: pytest.CaptureFixture[str]) -> None:
     """The page reuses group ids 7 to 9 for different objects."""
     async with nodes() as (managers, _):
         manager = managers[1]
@@ -350,15 +348,13 @@ async def test_builtin_types(
         assert [what[1] for what in done if len(what) == 2] == ["a page"] * 2
 
 
-async def test_cli(autojump_clock: trio.testing.MockClock) -> None:
+async def test_cli(virtual_time: None) -> None:
     names = {"trioraft": trioraft, "node": node(1, trioraft.MemoryNetwork())}
     names = await run("cli.md", names, ("    ...,\n", "    **node,\n"))
     assert isinstance(names["manager"], trioraft.MultiRaftManager)
 
 
-async def test_monitoring(
-    autojump_clock: trio.testing.MockClock, capsys: pytest.CaptureFixture[str]
-) -> None:
+async def test_monitoring(virtual_time: None, capsys: pytest.CaptureFixture[str]) -> None:
     async with nodes() as (managers, network):
         group = await managers[1].add_group(7, Counter(), members={1})
         await group.wait_leader()
@@ -371,7 +367,7 @@ async def test_monitoring(
         assert isinstance(names["app"], Starlette)
 
 
-async def test_named_groups(autojump_clock: trio.testing.MockClock) -> None:
+async def test_named_groups(virtual_time: None) -> None:
     class Jobs(trioraft.Replicated):
         pass
 
@@ -391,7 +387,7 @@ async def test_named_groups(autojump_clock: trio.testing.MockClock) -> None:
         assert isinstance(names["jobs"], trioraft.Replicated)
 
 
-async def test_across_groups(autojump_clock, capsys):
+async def test_across_groups(virtual_time, capsys):
     page = "across_groups.md"
     names = await run(page, {"__name__": __name__}, only=slice(1))
     classes = [names[name] for name in ("Shop", "Stock", "Account", "Queue")]

@@ -23,11 +23,6 @@ from trioraft.storage import SimulatedDisk
 FOUR, SIX = (1, 2, 3, 4), (2, 5, 6, 7, 8, 9)
 
 
-async def inline(function: Callable[..., Any], *arguments: Any) -> Any:
-    await trio.lowlevel.checkpoint()
-    return function(*arguments)
-
-
 class Nodes:
     """A cluster with placement on one simulated disk."""
 
@@ -101,7 +96,7 @@ class Nodes:
     async def back_up(self, path: Path, first: int = 1, local: bool = False, **more: Any) -> Any:
         async with self.dial(first, f"node-{first}:1") as connection:
             dial = None if local else self.dial
-            return await back_up(connection, path, dial=dial, run_sync=inline, **more)
+            return await back_up(connection, path, dial=dial, **more)
 
 
 class Observed:
@@ -140,11 +135,9 @@ async def running(
 async def restored(
     paths: list[Path], ids: Iterable[int], machine: Any = Counter, **more: Any
 ) -> AsyncIterator[Nodes]:
-    disk, contents = SimulatedDisk(random.Random(0)), await read_contents(paths, inline)
+    disk, contents = SimulatedDisk(random.Random(0)), await read_contents(paths)
     targets = {node_id: f"/{node_id}" for node_id in ids}
-    await make_cluster(
-        contents, targets, cluster_id="new", disk=disk.mount(), run_sync=inline, **more
-    )
+    await make_cluster(contents, targets, cluster_id="new", disk=disk.mount(), **more)
     async with running(targets, disk, "new", machine) as nodes:
         yield nodes
 
@@ -161,7 +154,7 @@ async def tenants(nodes: Nodes, count: int = 6) -> dict[str, int]:
     [(7, 8), *(pytest.param(each, marks=pytest.mark.slow) for each in [(9,), FOUR, SIX])],
 )
 async def test_a_restore_onto_other_nodes(
-    autojump_clock, tmp_path: Path, ids: tuple[int, ...], caplog: pytest.LogCaptureFixture
+    virtual_time, tmp_path: Path, ids: tuple[int, ...], caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(FOUR) as old:
         values = await tenants(old)
@@ -199,7 +192,7 @@ async def test_a_restore_onto_other_nodes(
 
 
 async def test_groups_that_are_created_and_deleted_meanwhile(
-    autojump_clock, tmp_path: Path, seed: int
+    virtual_time, tmp_path: Path, seed: int
 ) -> None:
     chance = random.Random(seed)
     async with running(FOUR) as old:
@@ -229,7 +222,7 @@ async def test_groups_that_are_created_and_deleted_meanwhile(
             nursery.cancel_scope.cancel()
     assert outcome.is_complete
     assert copied.id in outcome.deleted
-    contents = await read_contents([tmp_path / "backup"], inline)
+    contents = await read_contents([tmp_path / "backup"])
     assert contents.is_complete
     assert contents.sources.keys() == {DIRECTORY, *contents.directory.groups} - {*outcome.deleted}
     async with restored([tmp_path / "backup"], (5, 6, 7)) as new:
@@ -238,7 +231,7 @@ async def test_groups_that_are_created_and_deleted_meanwhile(
         assert {*new.any.group_ids} == {DIRECTORY, *listed} == contents.sources.keys()
 
 
-async def test_a_group_that_leaves_all_its_nodes_meanwhile(autojump_clock, tmp_path: Path) -> None:
+async def test_a_group_that_leaves_all_its_nodes_meanwhile(virtual_time, tmp_path: Path) -> None:
     async with running(FOUR) as old:
         await old.add(5, 50, {1})
         await old.add(7, 70, {2})
@@ -259,7 +252,7 @@ async def test_a_group_that_leaves_all_its_nodes_meanwhile(autojump_clock, tmp_p
 
 
 @pytest.mark.slow
-async def test_the_first_node_dies_in_the_middle_of_a_group(autojump_clock, tmp_path: Path) -> None:
+async def test_the_first_node_dies_in_the_middle_of_a_group(virtual_time, tmp_path: Path) -> None:
     async with running(FOUR) as old:
         values, pieces = await tenants(old), []
 
@@ -277,9 +270,7 @@ async def test_the_first_node_dies_in_the_middle_of_a_group(autojump_clock, tmp_
         assert await new.values() == values
 
 
-async def test_an_unreachable_node_makes_a_backup_incomplete(
-    autojump_clock, tmp_path: Path
-) -> None:
+async def test_an_unreachable_node_makes_a_backup_incomplete(virtual_time, tmp_path: Path) -> None:
     path = tmp_path / "backup"
     async with running(FOUR) as old:
         values = await tenants(old, 2)
@@ -298,9 +289,9 @@ async def test_an_unreachable_node_makes_a_backup_incomplete(
     assert (verified.code, verified.out.splitlines()[-1]) == (1, f"INCOMPLETE: {gap}")
     assert "(tenant-1): up to" in verified.out
     with pytest.raises(RefusedError, match=gap):
-        await make_cluster(await read_contents([path], inline), {1: str(tmp_path / "new")})
+        await make_cluster(await read_contents([path]), {1: str(tmp_path / "new")})
     assert not (tmp_path / "new").exists()
-    partly = await read_contents([path, tmp_path / "chosen"], inline)
+    partly = await read_contents([path, tmp_path / "chosen"])
     assert (partly.missing, partly.unreachable) == ([], [dead])
     async with restored([path], (5,), incomplete=True) as new:
         assert await new.values() == values
@@ -312,7 +303,7 @@ async def test_an_unreachable_node_makes_a_backup_incomplete(
 
 @pytest.mark.slow
 async def test_without_a_majority_only_a_stale_backup_has_the_groups(
-    autojump_clock, tmp_path: Path
+    virtual_time, tmp_path: Path
 ) -> None:
     async with running((1, 2, 3)) as old:
         values = await tenants(old, 12)
@@ -332,7 +323,7 @@ async def test_without_a_majority_only_a_stale_backup_has_the_groups(
 
 @pytest.mark.slow
 async def test_the_files_of_single_nodes_are_checked_against_the_directory(
-    autojump_clock, tmp_path: Path
+    virtual_time, tmp_path: Path
 ) -> None:
     paths = [tmp_path / "1", tmp_path / "2"]
     async with running(FOUR) as old:
@@ -345,17 +336,17 @@ async def test_the_files_of_single_nodes_are_checked_against_the_directory(
         await trio.sleep(1)
         await old.back_up(paths[1], 2, local=True)
         await old.back_up(tmp_path / "3", 3, local=True)
-    assert (await read_contents(paths[:1], inline)).missing
+    assert (await read_contents(paths[:1])).missing
     async with restored([*paths, tmp_path / "3"], (5,)) as new:
         assert await new.values() == values
         assert len(new.any.group_ids) == len(values) + 1
         await new.back_up(tmp_path / "other", 5)
     with pytest.raises(RefusedError, match="pass the files of one cluster"):
-        await read_contents([paths[0], tmp_path / "other"], inline)
+        await read_contents([paths[0], tmp_path / "other"])
 
 
 async def test_a_group_that_leaves_a_single_node_is_not_deleted(
-    autojump_clock, tmp_path: Path
+    virtual_time, tmp_path: Path
 ) -> None:
     paths = [tmp_path / "1", tmp_path / "2"]
     async with running((1, 2, 3)) as old:
@@ -372,14 +363,14 @@ async def test_a_group_that_leaves_a_single_node_is_not_deleted(
                     yield parts
 
             connection.stream = moved
-            first = await back_up(connection, paths[0], run_sync=inline)
+            first = await back_up(connection, paths[0])
         assert [copy.key.group_id for copy in first.copies] == [DIRECTORY]
         await old.back_up(paths[1], 2, local=True)
-    assert (await read_contents(paths, inline)).sources.keys() == {8, DIRECTORY}
+    assert (await read_contents(paths)).sources.keys() == {8, DIRECTORY}
 
 
 async def test_a_resumed_backup_has_the_groups_of_its_last_run(
-    autojump_clock, tmp_path: Path
+    virtual_time, tmp_path: Path
 ) -> None:
     path = tmp_path / "backup"
     async with running((1,)) as old:
@@ -397,16 +388,16 @@ async def test_a_resumed_backup_has_the_groups_of_its_last_run(
         assert len(new.any.group_ids) == 3
 
 
-async def test_separate_groups_with_one_id_are_reported(autojump_clock, tmp_path: Path) -> None:
+async def test_separate_groups_with_one_id_are_reported(virtual_time, tmp_path: Path) -> None:
     async with running((1, 2)) as old:
         await old.add(7, 1, {1})
         await old.add(7, 2, {2})
         outcome = await old.back_up(tmp_path / "backup")
     assert "nodes 1 and 2 lead separate groups" in str(outcome.missing[7])
-    assert (await read_contents([tmp_path / "backup"], inline)).missing == [7]
+    assert (await read_contents([tmp_path / "backup"])).missing == [7]
 
 
-async def test_nodes_that_only_their_peers_can_reach(autojump_clock, tmp_path: Path) -> None:
+async def test_nodes_that_only_their_peers_can_reach(virtual_time, tmp_path: Path) -> None:
     async with running((1, 2, 3)) as old:
         await tenants(old, 1)
         await old.add(7, 70, {3})
@@ -417,7 +408,7 @@ async def test_nodes_that_only_their_peers_can_reach(autojump_clock, tmp_path: P
 
 
 @pytest.mark.slow
-async def test_chosen_groups_and_members(autojump_clock, tmp_path: Path) -> None:
+async def test_chosen_groups_and_members(virtual_time, tmp_path: Path) -> None:
     path = tmp_path / "backup"
     async with running((1, 2, 3)) as old:
         await tenants(old, 2)
@@ -432,5 +423,5 @@ async def test_chosen_groups_and_members(autojump_clock, tmp_path: Path) -> None
     for members, text in (({7: [9]}, "no directory for node 9"), ({8: [5]}, "8 is not a numbered")):
         with pytest.raises(RefusedError, match=text):
             await make_cluster(
-                await read_contents([path], inline), {5: str(tmp_path / "5")}, members=members
+                await read_contents([path]), {5: str(tmp_path / "5")}, members=members
             )

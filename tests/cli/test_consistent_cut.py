@@ -14,8 +14,8 @@ import trio
 
 import trioraft
 from tests.cli.kit import Ran
-from tests.cli.test_cluster_backup import Nodes, inline, restored, running
-from tests.tools.lifecycle.in_process import instant_threads, run_command, separate_outputs
+from tests.cli.test_cluster_backup import Nodes, restored, running
+from tests.tools.lifecycle.in_process import run_command, separate_outputs
 from trioraft import command, query, step
 from trioraft.cli._backup import _cut, make_cluster, read_contents
 from trioraft.cli._backup._copier import Copier
@@ -25,16 +25,8 @@ from trioraft.client import connect_node
 from trioraft.manager import _pins
 from trioraft.manager._manager_base import parts_of
 from trioraft.replicated import calls_of
-from trioraft.testing.cluster._world import virtual_world
 
 START = 100
-
-
-@pytest.fixture
-async def world(seed: int) -> AsyncIterator[None]:
-    """Virtual time. It takes effect only as an argument of the test."""
-    with virtual_world(seed), instant_threads():
-        yield
 
 
 class Account(trioraft.Replicated):
@@ -149,7 +141,11 @@ async def cli(nodes: Nodes, monkeypatch: pytest.MonkeyPatch, *words: object) -> 
 
 @pytest.mark.parametrize("ids", [(1,), pytest.param((1, 2, 3), marks=pytest.mark.slow)])
 async def test_a_bank_under_load_keeps_its_total(
-    world: None, tmp_path: Path, seed: int, ids: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
+    virtual_time: None,
+    tmp_path: Path,
+    seed: int,
+    ids: tuple[int, ...],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     chance, targets, done = random.Random(seed), [1, 2, "a", "b"], list[bool]()
     original = Copier.ask
@@ -187,7 +183,7 @@ async def test_a_bank_under_load_keeps_its_total(
 
 
 async def test_what_is_pending_continues_after_a_restore(
-    world: None, tmp_path: Path, after: Any
+    virtual_time: None, tmp_path: Path, after: Any
 ) -> None:
     async def begin() -> None:
         await account(old, 2).add_later(6, 1000)
@@ -211,7 +207,7 @@ async def test_what_is_pending_continues_after_a_restore(
 @pytest.mark.parametrize(("source", "target"), [(1, 2), (2, 1)], ids=["doubled", "lost"])
 @pytest.mark.parametrize("bug", ["none", "no hold", "no hold and no verification"])
 async def test_a_message_between_two_snapshots(
-    world: None,
+    virtual_time: None,
     tmp_path: Path,
     after: Any,
     monkeypatch: pytest.MonkeyPatch,
@@ -237,7 +233,7 @@ async def test_a_message_between_two_snapshots(
 
 @pytest.mark.parametrize("source", [1, 2])
 async def test_a_group_gets_its_first_message_after_it_was_copied(
-    world: None, tmp_path: Path, after: Any, source: int
+    virtual_time: None, tmp_path: Path, after: Any, source: int
 ) -> None:
     path = tmp_path / "backup"
     async with bank(1, 2) as old:
@@ -250,7 +246,7 @@ async def test_a_group_gets_its_first_message_after_it_was_copied(
 
 @pytest.mark.parametrize("is_held", [True, False])
 async def test_a_first_message_during_the_snapshots(
-    world: None, tmp_path: Path, after: Any, monkeypatch: pytest.MonkeyPatch, is_held: bool
+    virtual_time: None, tmp_path: Path, after: Any, monkeypatch: pytest.MonkeyPatch, is_held: bool
 ) -> None:
     if not is_held:
         plant_no_hold(monkeypatch)
@@ -262,7 +258,7 @@ async def test_a_first_message_during_the_snapshots(
 
 
 async def test_groups_that_are_created_and_deleted_meanwhile(
-    world: None, tmp_path: Path, after: Any
+    virtual_time: None, tmp_path: Path, after: Any
 ) -> None:
     async def change() -> None:
         for target in ("new", "unrelated", 9):
@@ -282,12 +278,12 @@ async def test_groups_that_are_created_and_deleted_meanwhile(
         True,
         ["merged"],
     )
-    contents = await read_contents([path], inline)
+    contents = await read_contents([path])
     assert (contents.is_complete, contents.outside_cut(contents.sources)) == (True, [])
     assert await balances(path, 1, "new", 9) == [2 * START - 19, START + 10, START + 10]
 
 
-async def test_a_node_dies_with_its_pins(world: None, tmp_path: Path) -> None:
+async def test_a_node_dies_with_its_pins(virtual_time: None, tmp_path: Path) -> None:
     async def kill(node_id: int, group_id: int) -> None:
         if group_id == 2 and node_id == 1:
             old.kill(1)
@@ -303,7 +299,9 @@ async def test_a_node_dies_with_its_pins(world: None, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_a_group_moves_away_from_its_pin(world: None, tmp_path: Path, after: Any) -> None:
+async def test_a_group_moves_away_from_its_pin(
+    virtual_time: None, tmp_path: Path, after: Any
+) -> None:
     async def move() -> None:
         await old.managers[3].add_group(2, Account(), join=True)
         await old.managers[2].get_group(2).change_membership(voters={3})
@@ -320,7 +318,7 @@ async def test_a_group_moves_away_from_its_pin(world: None, tmp_path: Path, afte
 
 
 async def test_a_hung_snapshot_does_not_hold_deliveries_forever(
-    world: None, tmp_path: Path, after: Any, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, tmp_path: Path, after: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_cut, "_STALL_SECONDS", 1)
     async with bank(1, 2) as old:
@@ -334,7 +332,7 @@ async def test_a_hung_snapshot_does_not_hold_deliveries_forever(
 
 @pytest.mark.slow
 async def test_a_group_without_a_majority_is_missing_from_the_cut(
-    world: None, tmp_path: Path
+    virtual_time: None, tmp_path: Path
 ) -> None:
     async with bank(1, ids=(1, 2, 3)) as old:
         await add(old, 2, {1, 3})
@@ -345,12 +343,12 @@ async def test_a_group_without_a_majority_is_missing_from_the_cut(
         await old.any.get_group(1).read_barrier()
         assert not exchange(old, 1).holds
     assert ([*outcome.missing], outcome.exchanging) == ([2], [1])
-    contents = await read_contents([tmp_path / "backup"], inline)
+    contents = await read_contents([tmp_path / "backup"])
     assert (contents.missing, contents.outside_cut(contents.sources)) == ([2], [1])
 
 
 async def test_a_pinned_snapshot_outlasts_a_newer_one(
-    world: None, tmp_path: Path, after: Any
+    virtual_time: None, tmp_path: Path, after: Any
 ) -> None:
     async def replace() -> None:
         for _ in range(3):
@@ -369,7 +367,7 @@ async def test_a_pinned_snapshot_outlasts_a_newer_one(
 
 
 async def test_the_holds_and_pins_of_a_dead_backup_expire(
-    world: None,
+    virtual_time: None,
 ) -> None:
     async with bank(1, 2) as nodes, nodes.dial(1, "node-1:1") as connection:
         await pay(nodes, 1, 2, 1)
@@ -389,7 +387,7 @@ async def test_the_holds_and_pins_of_a_dead_backup_expire(
                 await connection.call(*call)
 
 
-async def test_groups_without_an_exchange_pay_nothing(world: None, tmp_path: Path) -> None:
+async def test_groups_without_an_exchange_pay_nothing(virtual_time: None, tmp_path: Path) -> None:
     async with bank(1, 2) as old:
         last = old.any.get_group(1).status().last_index
         assert (await old.back_up(tmp_path / "plain")).is_cut is None
@@ -400,7 +398,7 @@ async def test_groups_without_an_exchange_pay_nothing(world: None, tmp_path: Pat
 
 
 async def test_a_resumed_backup_takes_a_new_cut(
-    world: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, end_group = tmp_path / "backup", PartFile.end_group
 
@@ -426,7 +424,7 @@ async def test_a_resumed_backup_takes_a_new_cut(
 
 
 async def test_a_backup_without_a_cut_is_incomplete(
-    world: None, tmp_path: Path, after: Any, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, tmp_path: Path, after: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, gap = tmp_path / "backup", "it lacks a consistent cut of groups 1 and 2"
     plant_no_hold(monkeypatch)
@@ -440,12 +438,12 @@ async def test_a_backup_without_a_cut_is_incomplete(
     for ran in (made, verified):
         assert (ran.code, ran.out.splitlines()[-1]) == (1, f"INCOMPLETE: {gap}")
     with pytest.raises(RefusedError, match=gap):
-        await make_cluster(await read_contents([path], inline), {1: str(tmp_path / "new")})
+        await make_cluster(await read_contents([path]), {1: str(tmp_path / "new")})
     assert await balances(path, 1, 2, incomplete=True) == [START - 6, START + 6]
 
 
 async def test_what_is_no_cut_says_so(
-    world: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     warning = "Not a consistent cut"
     async with bank(1, 2, 3) as old:
@@ -468,14 +466,14 @@ async def test_what_is_no_cut_says_so(
             (["whole"], [1, 3], [1]),
             (["whole", "chosen"], [1, 2, 3], [1, 2]),
         ]:
-            contents = await read_contents([tmp_path / each for each in names], inline)
+            contents = await read_contents([tmp_path / each for each in names])
             assert contents.outside_cut(groups) == outside
     ran = await run("restore", tmp_path / "whole", "--group", 1, "--into", f"1={tmp_path / 'new'}")
     assert f"{warning}: the messages and transactions of group 1 may" in ran.out
     assert "trioraft in-doubt" in ran.out
 
 
-async def test_a_stopped_channel_does_not_prevent_a_cut(world: None, tmp_path: Path) -> None:
+async def test_a_stopped_channel_does_not_prevent_a_cut(virtual_time: None, tmp_path: Path) -> None:
     paths = [tmp_path / name for name in ("earlier", "later", "again")]
     async with bank(1, 2) as old:
         await pay(old, 1, 2, 1)

@@ -242,7 +242,7 @@ async def test_a_coordinator_that_is_not_open_is_not_absent(recovered, tmp_path,
         assert (await cli("settle", found["id"], "abort", "--yes")).code == 1
 
 
-async def test_ordinary_traffic_is_not_in_doubt(autojump_clock):
+async def test_ordinary_traffic_is_not_in_doubt(virtual_time):
     def placement(_):
         return trioraft.PlacementConfig(objects=[Account], directory=[1, 2, 3])
 

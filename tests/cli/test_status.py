@@ -236,7 +236,7 @@ def test_a_full_disk_is_not_reported_as_a_connection_error(monkeypatch: pytest.M
 
 
 async def test_progress_is_reported_once_per_cause(
-    autojump_clock: object, capsys: pytest.CaptureFixture[str]
+    virtual_time: None, capsys: pytest.CaptureFixture[str]
 ) -> None:
     texts = iter(["5 behind", "4 behind", "almost", "almost"])
     connection: Any = Scripted()

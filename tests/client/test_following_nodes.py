@@ -35,7 +35,7 @@ async def elsewhere(cluster, node_id, kind, prefix):
     raise AssertionError("the node has every group")
 
 
-async def test_one_address_reaches_groups_that_its_node_does_not_host(autojump_clock):
+async def test_one_address_reaches_groups_that_its_node_does_not_host(virtual_time):
     async with placing(6, placement=with_maps) as cluster:
         await settle(cluster)
         tills, maps = await elsewhere(cluster, 1, Till, "t"), await elsewhere(cluster, 1, Map, "m")
@@ -64,7 +64,7 @@ async def test_one_address_reaches_groups_that_its_node_does_not_host(autojump_c
     "fault",
     ["minority", *(pytest.param(each, marks=pytest.mark.slow) for each in ("cut off", "crash"))],
 )
-async def test_a_client_leaves_a_node_that_is_lost(autojump_clock, fault):
+async def test_a_client_leaves_a_node_that_is_lost(virtual_time, fault):
     async with placing(6, placement=with_maps) as cluster:
         await settle(cluster)
         group = await elsewhere(cluster, 1, Map, "m")
@@ -91,7 +91,7 @@ async def test_a_client_leaves_a_node_that_is_lost(autojump_clock, fault):
             assert (changes, trio.current_time() - started < 12) == ([1], True)
 
 
-async def test_a_watch_does_not_wait_on_a_replica_that_is_cut_off(autojump_clock, nursery):
+async def test_a_watch_does_not_wait_on_a_replica_that_is_cut_off(virtual_time, nursery):
     cluster = Cluster(nursery, machine=Map)
     await cluster.start()
     leader = await cluster.leader()
@@ -108,7 +108,7 @@ async def test_a_watch_does_not_wait_on_a_replica_that_is_cut_off(autojump_clock
         assert (change.value, seconds < 4) == (1, True)
 
 
-async def test_an_idle_client_outlives_all_its_seeds(autojump_clock, nursery):
+async def test_an_idle_client_outlives_all_its_seeds(virtual_time, nursery):
     cluster = Cluster(nursery, nodes=6, members={1, 2, 3}, machine=Till, config=CALM)
     for node_id in (1, 2, 3):
         cluster.addresses[node_id] = {each: address_of(each) for each in (1, 2, 3)}
@@ -136,9 +136,7 @@ async def test_an_idle_client_outlives_all_its_seeds(autojump_clock, nursery):
             assert (total, seconds < 0.3) == (2, True)
 
 
-async def test_an_idle_client_polls_rarely_until_its_next_call(
-    autojump_clock, nursery, monkeypatch
-):
+async def test_an_idle_client_polls_rarely_until_its_next_call(virtual_time, nursery, monkeypatch):
     polls, topology = [], METHODS["topology"].run
 
     def counted(parts):
@@ -163,7 +161,7 @@ async def test_an_idle_client_polls_rarely_until_its_next_call(
 
 
 @pytest.mark.slow
-async def test_calls_are_applied_once_while_groups_move_behind_a_balancer(autojump_clock):
+async def test_calls_are_applied_once_while_groups_move_behind_a_balancer(virtual_time):
     async with placing(6, placement=with_maps) as cluster:
         await settle(cluster)
         async with Balancer(cluster, 1).connect() as client:
@@ -177,7 +175,7 @@ async def test_calls_are_applied_once_while_groups_move_behind_a_balancer(autoju
                 await trio.sleep(0.2)
 
 
-async def test_a_slow_response_of_a_former_member_does_not_fail_a_call(autojump_clock, monkeypatch):
+async def test_a_slow_response_of_a_former_member_does_not_fail_a_call(virtual_time, monkeypatch):
     ask, delays = RemoteGroup.ask, [30]
 
     async def ask_former_member(self, *args):
@@ -196,7 +194,7 @@ async def test_a_slow_response_of_a_former_member_does_not_fail_a_call(autojump_
             assert not delays
 
 
-async def test_a_balancer_may_lead_to_a_node_that_has_not_joined(autojump_clock, nursery):
+async def test_a_balancer_may_lead_to_a_node_that_has_not_joined(virtual_time, nursery):
     cluster = Cluster(nursery, nodes=4, members={1, 2, 3}, machine=Till, config=CALM)
     cluster.addresses = {each: {n: address_of(n) for n in (1, 2, 3)} for each in (1, 2, 3)}
     cluster.addresses[4] = {4: address_of(4)}
@@ -206,7 +204,7 @@ async def test_a_balancer_may_lead_to_a_node_that_has_not_joined(autojump_clock,
         assert await client.open(1, Till).add(1) == 1
 
 
-async def test_nodes_that_cannot_relay_still_serve_their_own_groups(autojump_clock, monkeypatch):
+async def test_nodes_that_cannot_relay_still_serve_their_own_groups(virtual_time, monkeypatch):
     monkeypatch.delitem(METHODS, "topology")
     async with placing(3, placement=with_maps) as cluster:
         for node_id in cluster.node_ids:
@@ -216,7 +214,7 @@ async def test_nodes_that_cannot_relay_still_serve_their_own_groups(autojump_clo
                 assert (total, seconds < 0.3) == (node_id, True)
 
 
-async def test_a_forwarded_port_may_be_the_address_of_another_node(autojump_clock):
+async def test_a_forwarded_port_may_be_the_address_of_another_node(virtual_time):
     async with placing(3, placement=with_maps) as cluster:
         await settle(cluster)
         for name in "abc":
@@ -230,7 +228,7 @@ async def test_a_forwarded_port_may_be_the_address_of_another_node(autojump_cloc
             assert [await client.open(name, Till).add(1) for name in "abc"] == [1, 1, 1]
 
 
-async def test_proxies_of_missing_groups_are_dropped_first(autojump_clock, monkeypatch):
+async def test_proxies_of_missing_groups_are_dropped_first(virtual_time, monkeypatch):
     monkeypatch.setattr(_proxies, "_NEW_MAX", 4)
     monkeypatch.setattr(_proxies, "_USED_MAX", 2)
     async with placing(3, placement=with_maps) as cluster, connect(cluster) as client:

@@ -37,7 +37,7 @@ async def begin_anew(cluster: Cluster) -> None:
         await node.up.add_group(1, members=cluster.members, incarnation=2)
 
 
-async def test_an_old_client_starts_afresh_in_a_recreated_group(autojump_clock: object) -> None:
+async def test_an_old_client_starts_afresh_in_a_recreated_group(virtual_time: None) -> None:
     with trio.fail_after(120):
         async with running_tallies() as cluster, connect(cluster) as former:
             old = former.open(1, Tally)
@@ -64,7 +64,7 @@ async def test_an_old_client_starts_afresh_in_a_recreated_group(autojump_clock: 
 
 
 async def test_wait_change_detects_a_recreated_group(
-    autojump_clock: object,
+    virtual_time: None,
 ) -> None:
     with trio.fail_after(120):
         async with running_tallies() as cluster, connect(cluster) as client:
@@ -76,7 +76,7 @@ async def test_wait_change_detects_a_recreated_group(
             assert await tally.wait_change(shown) < shown
 
 
-async def test_a_partitioned_member_does_not_stall_clients(autojump_clock: object) -> None:
+async def test_a_partitioned_member_does_not_stall_clients(virtual_time: None) -> None:
     with trio.fail_after(120):
         async with running_tallies() as cluster, connect(cluster) as client:
             tally = client.open(1, Tally)
@@ -111,7 +111,7 @@ async def test_a_partitioned_member_does_not_stall_clients(autojump_clock: objec
             assert seen == [*range(5)]
 
 
-async def test_a_client_cannot_set_the_session_limit(autojump_clock: object) -> None:
+async def test_a_client_cannot_set_the_session_limit(virtual_time: None) -> None:
     with trio.fail_after(60):
         async with (
             running_tallies() as cluster,
@@ -128,7 +128,7 @@ async def test_a_client_cannot_set_the_session_limit(autojump_clock: object) -> 
             assert len(sessions) == 2
 
 
-async def test_the_first_command_of_a_reader_waits_for_a_leader(autojump_clock: object) -> None:
+async def test_the_first_command_of_a_reader_waits_for_a_leader(virtual_time: None) -> None:
     with trio.fail_after(60):
         async with running_tallies() as cluster, connect(cluster) as client:
             tally = client.open(1, Tally)
@@ -143,7 +143,7 @@ async def test_the_first_command_of_a_reader_waits_for_a_leader(autojump_clock: 
             assert await tally.count() == 1
 
 
-async def test_calls_on_a_closed_connection_fail_at_once(autojump_clock: object) -> None:
+async def test_calls_on_a_closed_connection_fail_at_once(virtual_time: None) -> None:
     with trio.fail_after(60):
         async with running_tallies() as cluster:
             async with connect(cluster) as client:
@@ -160,7 +160,7 @@ async def test_calls_on_a_closed_connection_fail_at_once(autojump_clock: object)
 
 
 async def test_a_rejection_after_a_lost_response_has_an_unknown_outcome(
-    autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with trio.fail_after(60):
         async with running_tallies() as cluster, connect(cluster) as client:

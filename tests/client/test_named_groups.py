@@ -8,7 +8,6 @@ import weakref
 
 import pytest
 import trio
-from trio.testing import MockClock
 
 import trioraft
 from tests.manager.placement.test_placement import Jobs, placing, settle
@@ -27,7 +26,7 @@ from .kit import connect
 
 
 async def test_a_client_has_the_operations_of_a_manager(
-    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_cluster, "_PAGE", 2)
     async with placing(3) as cluster, connect(cluster, 2) as client:
@@ -55,7 +54,7 @@ async def test_a_client_has_the_operations_of_a_manager(
                 break
 
 
-async def test_a_client_keeps_no_proxy_of_a_deleted_group(autojump_clock: MockClock) -> None:
+async def test_a_client_keeps_no_proxy_of_a_deleted_group(virtual_time: None) -> None:
     async with placing(3) as cluster, connect(cluster, 2) as client:
         created = weakref.ref(await client.create_group("jobs", Jobs))
         opened = weakref.ref(client.open("jobs", Jobs))
@@ -68,7 +67,7 @@ async def test_a_client_keeps_no_proxy_of_a_deleted_group(autojump_clock: MockCl
 
 
 async def test_a_delete_whose_response_is_lost_is_not_repeated(
-    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with placing(3) as cluster, connect(cluster, 2) as client:
 
@@ -86,7 +85,7 @@ async def test_a_delete_whose_response_is_lost_is_not_repeated(
 
 
 async def test_names_resolve_on_nodes_without_locate_group(
-    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delitem(METHODS, "locate-group")
     async with placing(3) as cluster, connect(cluster, 2) as client:
@@ -97,7 +96,7 @@ async def test_names_resolve_on_nodes_without_locate_group(
 
 
 async def test_a_group_is_found_on_nodes_that_joined_after_the_client_connected(
-    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with placing(3) as cluster:
         monkeypatch.setitem(
@@ -111,7 +110,7 @@ async def test_a_group_is_found_on_nodes_that_joined_after_the_client_connected(
             assert {group.nodes for group in await named.list_groups()} != {(2,)}
 
 
-async def test_wait_covers_the_whole_start_of_a_cluster(autojump_clock: MockClock) -> None:
+async def test_wait_covers_the_whole_start_of_a_cluster(virtual_time: None) -> None:
     async with placing(4, started=[4]) as cluster, trio.open_nursery() as nursery:
 
         async def start() -> None:
@@ -133,7 +132,7 @@ async def test_wait_covers_the_whole_start_of_a_cluster(autojump_clock: MockCloc
             assert await jobs.finish() in {1, 2}
 
 
-async def test_wait_is_bounded_and_skips_permanent_errors(autojump_clock: MockClock) -> None:
+async def test_wait_is_bounded_and_skips_permanent_errors(virtual_time: None) -> None:
     async with placing(3, started=[1, 2]) as cluster:
         started = trio.current_time()
         with pytest.raises(TransportError, match="in cluster 'other', but this node is not"):

@@ -148,7 +148,7 @@ class Manager:
 
 
 async def test_a_steady_load_counts_acknowledgements_and_retries_rejections(
-    autojump_clock: Any,
+    virtual_time: None,
 ) -> None:
     manager: Any = Manager()
     load = SteadyLoad(manager, {"groups": [1], "clients": 3, "bytes": 8, "count": 10, "pause": 0})

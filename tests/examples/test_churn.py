@@ -21,16 +21,10 @@ from launcher.node_process import NodeProcess, NodeState
 from launcher.nodes import ClusterNodes
 from launcher.operator_client import GroupView, NoOutcomeError, OperatorClient, RejectedError
 from launcher.scratch_groups import ScratchGroups, StuckError
-from trio.testing import MockClock
 
 import trioraft
 
 JSON = {"configuration": 9, "leader": 2, "index": 5, "is_removed": True}
-
-
-@pytest.fixture
-def autojump_clock() -> MockClock:
-    return MockClock(autojump_threshold=0)
 
 
 def view(
@@ -172,7 +166,7 @@ async def test_a_replica_is_deleted_after_its_removal_commits_and_may_rejoin() -
 
 
 async def test_a_replica_unaware_of_its_removal_is_deleted_by_force(
-    autojump_clock: MockClock,
+    virtual_time: None,
 ) -> None:
     client = FakeClient()
     client.answers = lambda _node_id, method, path: (
@@ -188,7 +182,7 @@ async def test_a_replica_unaware_of_its_removal_is_deleted_by_force(
     assert (
         churn_actions.REMOVAL_SECONDS
         < trio.current_time()
-        < churn_actions.REMOVAL_SECONDS + 1 + autojump_clock.current_time()
+        < churn_actions.REMOVAL_SECONDS + 1 + trio.current_time()
     )
 
 
@@ -239,7 +233,7 @@ def test_an_action_that_never_succeeded_fails_the_run(tmp_path: Path) -> None:
 
 
 async def test_an_action_that_takes_too_long_fails_the_run(
-    tmp_path: Path, autojump_clock: MockClock
+    tmp_path: Path, virtual_time: None
 ) -> None:
     made = make_churn(tmp_path, FakeClient())
 
@@ -283,7 +277,7 @@ def make_scratch(tmp_path: Path, client: FakeClient) -> ScratchGroups:
 
 
 async def test_a_scratch_group_is_created_checked_and_removed_on_three_nodes(
-    tmp_path: Path, autojump_clock: MockClock
+    tmp_path: Path, virtual_time: None
 ) -> None:
     client = FakeClient()
     client.answers = lambda _node_id, method, _path: (
@@ -308,7 +302,7 @@ async def test_a_scratch_group_is_created_checked_and_removed_on_three_nodes(
 
 
 async def test_an_unresponsive_node_aborts_the_scratch_cycle(
-    tmp_path: Path, autojump_clock: MockClock
+    tmp_path: Path, virtual_time: None
 ) -> None:
     client = FakeClient()
     client.answers = lambda *_request: NoOutcomeError("gone")
@@ -317,7 +311,7 @@ async def test_an_unresponsive_node_aborts_the_scratch_cycle(
     assert len(client.asked) > scratch_groups.STUCK_SECONDS
 
 
-async def test_the_operator_stops_on_request(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_the_operator_stops_on_request(tmp_path: Path, virtual_time: None) -> None:
     client = FakeClient(seen=view(voters={1, 2, 3}))
     made = make_churn(tmp_path, client)
     made._scratch.clear()

@@ -6,8 +6,6 @@ from pathlib import Path
 
 import counter
 import pytest
-import trio
-import trio.testing
 
 from tests import progress
 from tests.examples.three_nodes import three_nodes, until_done
@@ -44,7 +42,7 @@ def test_it_is_fifteen_lines() -> None:
     assert len(lines) <= 17
 
 
-async def test_three_nodes_count_together(autojump_clock: trio.testing.MockClock) -> None:
+async def test_three_nodes_count_together(virtual_time: None) -> None:
     async with three_nodes() as managers:
         counters = [counter.Counter() for _ in managers]
         for manager, each in zip(managers, counters, strict=True):

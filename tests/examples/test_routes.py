@@ -7,14 +7,8 @@ import random
 import pytest
 import trio
 from launcher.routes import Routes
-from trio.testing import MockClock
 
 RNG = random.Random(1)
-
-
-@pytest.fixture
-def autojump_clock() -> MockClock:
-    return MockClock(autojump_threshold=0)
 
 
 def chosen(routes: Routes, group_id: int = 1) -> list[int]:
@@ -52,7 +46,7 @@ async def test_a_node_without_a_leader_hint_does_not_clear_the_known_leader() ->
 
 
 async def test_a_node_without_the_group_is_not_asked_for_it_for_a_while(
-    autojump_clock: MockClock,
+    virtual_time: None,
 ) -> None:
     routes = Routes([1, 2])
     routes.responded(routes._routes[1], 1, b"1")
@@ -64,7 +58,7 @@ async def test_a_node_without_the_group_is_not_asked_for_it_for_a_while(
 
 
 async def test_a_failed_node_gets_one_request_at_a_time_until_it_responds(
-    autojump_clock: MockClock,
+    virtual_time: None,
 ) -> None:
     routes = Routes([1])
     route = routes.choose(1, RNG)
@@ -79,7 +73,7 @@ async def test_a_failed_node_gets_one_request_at_a_time_until_it_responds(
     assert routes.choose(1, RNG) is route
 
 
-async def test_requests_to_an_unresponsive_node_are_cancelled(autojump_clock: MockClock) -> None:
+async def test_requests_to_an_unresponsive_node_are_cancelled(virtual_time: None) -> None:
     routes = Routes([1, 2])
     silent, busy = routes._routes[1], routes._routes[2]
     async with trio.open_nursery() as nursery:

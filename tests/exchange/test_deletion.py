@@ -47,17 +47,17 @@ async def survives_deletion_of_the_coordinator(is_member):
 
 
 @pytest.mark.parametrize("is_member", [False, *slow(True)])
-async def test_deleting_a_coordinator_under_load_leaves_no_lock(autojump_clock, is_member):
+async def test_deleting_a_coordinator_under_load_leaves_no_lock(virtual_time, is_member):
     assert await survives_deletion_of_the_coordinator(is_member)
 
 
-async def test_without_the_wait_a_lock_remains(autojump_clock, monkeypatch):
+async def test_without_the_wait_a_lock_remains(virtual_time, monkeypatch):
     monkeypatch.setattr(_draining, "DRAIN_TIMEOUT", 0)
     assert not await survives_deletion_of_the_coordinator(True)
 
 
 @pytest.mark.parametrize("outage", [5, *slow(60)])
-async def test_deletion_waits_briefly_for_messages(autojump_clock, outage):
+async def test_deletion_waits_briefly_for_messages(virtual_time, outage):
     async with placed() as cluster:
         target = await cluster.nodes[1].up.create_group("target", Alarm, replicas=1)
         (away,) = target.nodes
@@ -80,7 +80,7 @@ async def test_deletion_waits_briefly_for_messages(autojump_clock, outage):
         assert [group.name for group in await manager.list_groups()] == ["target"]
 
 
-async def test_a_plain_group_is_deleted_without_being_opened(autojump_clock):
+async def test_a_plain_group_is_deleted_without_being_opened(virtual_time):
     async with placed() as cluster:
         await cluster.nodes[1].up.create_group("plain", Counter)
         await trio.sleep(2)

@@ -93,7 +93,7 @@ def metrics_of(manager):
     return {name: float(value) for name, _, value in pairs}
 
 
-async def test_a_group_without_an_exchange_has_nothing_pending(autojump_clock):
+async def test_a_group_without_an_exchange_has_nothing_pending(virtual_time):
     async with open_shops() as (manager, _):
         await trio.sleep(2)
         assert manager.get_group(SHOP).status().pending is None
@@ -106,7 +106,7 @@ async def test_a_group_without_an_exchange_has_nothing_pending(autojump_clock):
             await _doubts.settle(parts_of(manager), SHOP, "1", True)
 
 
-async def test_timers_and_failures_are_shown_and_are_no_problem(autojump_clock):
+async def test_timers_and_failures_are_shown_and_are_no_problem(virtual_time):
     async with open_shops() as (manager, shop):
         for delay in (1, 900, 901):
             await shop.fail_later(delay)
@@ -130,7 +130,7 @@ async def test_timers_and_failures_are_shown_and_are_no_problem(autojump_clock):
         assert (metrics["timers_pending"], metrics["unhandled_failures"]) == (2, 1)
 
 
-async def test_a_delivery_becomes_a_problem_when_it_is_stuck(autojump_clock):
+async def test_a_delivery_becomes_a_problem_when_it_is_stuck(virtual_time):
     async with open_shops() as (manager, shop):
         await shop.send(LOST)
         await trio.sleep(10)
@@ -148,7 +148,7 @@ async def test_a_delivery_becomes_a_problem_when_it_is_stuck(autojump_clock):
         assert metrics["undelivered_age_seconds"] == channel["age"]
 
 
-async def test_one_long_lock_is_a_problem_and_many_brief_ones_are_not(autojump_clock):
+async def test_one_long_lock_is_a_problem_and_many_brief_ones_are_not(virtual_time):
     async with open_shops() as (manager, shop):
         group = manager.get_group(SHOP)
         for key in range(1, 4):
@@ -169,7 +169,7 @@ async def test_one_long_lock_is_a_problem_and_many_brief_ones_are_not(autojump_c
         assert (group.explain(), shop.count) == (None, 2)
 
 
-async def test_a_full_backlog_and_the_timer_behind_it_are_problems(autojump_clock, monkeypatch):
+async def test_a_full_backlog_and_the_timer_behind_it_are_problems(virtual_time, monkeypatch):
     monkeypatch.setattr(_exchange, "MESSAGES_MAX", 3)
     monkeypatch.setattr(_exchange, "LINE_MAX", 1)
     async with open_shops() as (manager, shop):
@@ -187,7 +187,7 @@ async def test_a_full_backlog_and_the_timer_behind_it_are_problems(autojump_cloc
         assert round(metrics_of(manager)["timer_overdue_seconds"]) == 26
 
 
-async def test_lists_of_channels_are_bounded(autojump_clock, monkeypatch):
+async def test_lists_of_channels_are_bounded(virtual_time, monkeypatch):
     monkeypatch.setattr(_summary, "CHANNELS_MAX", 2)
     monkeypatch.setattr(_doubts, "_ENDS_MAX", 2)
     async with open_shops() as (manager, shop):

@@ -74,21 +74,21 @@ async def rings_after_a_power_cut(marker_seconds=0):
 
 
 @pytest.mark.parametrize("marker_seconds", [0, 4])
-async def test_all_nodes_restart_and_nobody_opens_the_group(autojump_clock, marker_seconds):
+async def test_all_nodes_restart_and_nobody_opens_the_group(virtual_time, marker_seconds):
     assert await rings_after_a_power_cut(marker_seconds) == [1, 1]
 
 
-async def test_the_timer_is_lost_if_no_group_is_resumed(autojump_clock, monkeypatch):
+async def test_the_timer_is_lost_if_no_group_is_resumed(virtual_time, monkeypatch):
     monkeypatch.setattr(Resumption, "may_have_work", lambda *_: False)
     assert await rings_after_a_power_cut() == [None, None]
 
 
-async def test_the_timer_is_lost_if_writes_overtake_the_marker(autojump_clock, monkeypatch):
+async def test_the_timer_is_lost_if_writes_overtake_the_marker(virtual_time, monkeypatch):
     monkeypatch.setattr(HeldWrites, "persisted", lambda self, at: self._listener.persisted(at))
     assert await rings_after_a_power_cut(4) == [None, None]
 
 
-async def test_named_groups_continue_after_a_move_and_plain_ones_stay_closed(autojump_clock):
+async def test_named_groups_continue_after_a_move_and_plain_ones_stay_closed(virtual_time):
     placement = PlacementConfig(objects=[Alarm, Counter], directory=[1, 2, 3])
     async with running_cluster(groups=0, lazy=True, placement=lambda _: placement) as cluster:
         manager = cluster.nodes[1].up
@@ -106,7 +106,7 @@ async def test_named_groups_continue_after_a_move_and_plain_ones_stay_closed(aut
         assert [{*node.up.groups} for node in cluster.running()] == [{DIRECTORY, alarm.id}] * 2
 
 
-async def test_a_transaction_of_unchanged_classes_finishes(autojump_clock):
+async def test_a_transaction_of_unchanged_classes_finishes(virtual_time):
     async with running_cluster(groups=3, machine=Counter, lazy=True) as cluster:
         manager = cluster.nodes[1].up
         a, b = manager.open(1, Counter), manager.open(2, Counter)
@@ -161,7 +161,7 @@ async def check_resumed(manager):
 
 
 @pytest.mark.parametrize("kind", [trioraft.WalStorage, trioraft.FileStorage])
-async def test_a_marker_lasts_as_long_as_its_group(autojump_clock, kind):
+async def test_a_marker_lasts_as_long_as_its_group(virtual_time, kind):
     disk = SimulatedDisk(random.Random(0))
     async with node(storage_on(disk, kind)) as manager:
         await fill(manager)
@@ -172,7 +172,7 @@ async def test_a_marker_lasts_as_long_as_its_group(autojump_clock, kind):
     assert await disk.mount().list_directory("/1/resume.v1") == []
 
 
-async def test_add_group_goes_first(autojump_clock):
+async def test_add_group_goes_first(virtual_time):
     disk, mine = SimulatedDisk(random.Random(0)), Alarm()
     async with node(storage_on(disk)) as manager:
         await fill(manager)
@@ -182,7 +182,7 @@ async def test_add_group_goes_first(autojump_clock):
         await eventually(lambda: mine.rung == 1)
 
 
-async def test_a_marker_that_cannot_be_written_is_reported_and_retried(autojump_clock, caplog):
+async def test_a_marker_that_cannot_be_written_is_reported_and_retried(virtual_time, caplog):
     disk = SimulatedDisk(random.Random(0))
 
     async def fail(call):
@@ -203,7 +203,7 @@ class EarlierStorage(trioraft.WalStorage):
     write_resume_markers = MultiRaftStorage.write_resume_markers
 
 
-async def test_a_storage_without_markers_resumes_named_groups(autojump_clock, caplog):
+async def test_a_storage_without_markers_resumes_named_groups(virtual_time, caplog):
     disk = SimulatedDisk(random.Random(0))
     placement = PlacementConfig(objects=[Alarm], directory=[1])
     async with node(storage_on(disk, EarlierStorage), placement=placement) as manager:
@@ -218,24 +218,19 @@ async def test_a_storage_without_markers_resumes_named_groups(autojump_clock, ca
         assert manager.groups[named.id].machine.rung == 1
 
 
-async def inline(function, *arguments):
-    await trio.lowlevel.checkpoint()
-    return function(*arguments)
-
-
-async def test_a_restored_group_is_resumed(autojump_clock, tmp_path):
+async def test_a_restored_group_is_resumed(virtual_time, tmp_path):
     network, disk = trioraft.MemoryNetwork(), SimulatedDisk(random.Random(0))
     async with node(trioraft.MemoryStorage(), network=network) as manager:
         await fill(manager)
         async with connect_node("node-1:1", cluster_id="c", node_id=1, network=network) as link:
-            await back_up(link, tmp_path / "backup", run_sync=inline)
-    contents = await read_contents([tmp_path / "backup"], inline)
-    await make_cluster(contents, {1: "/1"}, cluster_id="new", disk=disk.mount(), run_sync=inline)
+            await back_up(link, tmp_path / "backup")
+    contents = await read_contents([tmp_path / "backup"])
+    await make_cluster(contents, {1: "/1"}, cluster_id="new", disk=disk.mount())
     async with node(storage_on(disk), "new") as manager:
         await check_resumed(manager)
 
 
-async def test_a_group_that_is_recovered_from_another_directory_is_resumed(autojump_clock):
+async def test_a_group_that_is_recovered_from_another_directory_is_resumed(virtual_time):
     old, new = (SimulatedDisk(random.Random(seed)) for seed in (0, 1))
     async with node(storage_on(old)) as manager:
         await fill(manager)

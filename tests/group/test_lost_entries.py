@@ -50,7 +50,7 @@ class TestProposals:
 
 
 async def test_callers_of_a_deposed_leader_get_an_error_in_an_idle_group(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
@@ -115,9 +115,7 @@ class TestFates:
         assert await replica.fate(EntryId(1, 1)) == "applied"
         assert await replica.fate(EntryId(1, 2)) == "dropped"
 
-    async def test_the_outcome_waits_for_the_applied_index(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_the_outcome_waits_for_the_applied_index(self, virtual_time: None) -> None:
         replica, fates = Replica({1: 1, 2: 1, 3: 1}), list[str]()
 
         async def ask(index: int) -> None:
@@ -133,9 +131,7 @@ class TestFates:
         assert fates == ["applied"]
         assert replica.applier.waiting == 0
 
-    async def test_a_newer_term_at_an_earlier_index_means_dropped(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_a_newer_term_at_an_earlier_index_means_dropped(self, virtual_time: None) -> None:
         replica, fates = Replica({1: 1, 2: 3, 3: 3}), list[str]()
 
         async def ask() -> None:
@@ -160,7 +156,7 @@ class TestFates:
         "error", [GroupStoppedError(7), NotLeaderError(None)], ids=["stopped", "removed"]
     )
     async def test_a_stop_or_removal_while_waiting_gives_an_unknown_outcome(
-        self, autojump_clock: trio.testing.MockClock, error: Exception
+        self, virtual_time: None, error: Exception
     ) -> None:
         replica, fates = Replica({1: 1}), list[str]()
         replica.apply_to(1)
@@ -183,9 +179,7 @@ class TestFates:
         assert await replica.fate(EntryId(1, 5)) == "unknown"
         assert await replica.fate(EntryId(1, 2)) == "applied"
 
-    async def test_cancellation_removes_the_waiter(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_cancellation_removes_the_waiter(self, virtual_time: None) -> None:
         replica = Replica({1: 1})
         with trio.move_on_after(1) as scope:
             await replica.fate(EntryId(1, 5))
@@ -193,7 +187,7 @@ class TestFates:
         assert replica.applier.waiting == 0
 
 
-async def test_a_waiter_completes_once(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_waiter_completes_once(virtual_time: None) -> None:
     proposals, waiter = Proposals(), Waiter()
     proposals.add(waiter, EntryId(1, 4))
     proposals.answer(2, 2, None)

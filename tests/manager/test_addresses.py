@@ -139,7 +139,7 @@ class _Town:
 
 
 async def test_an_unknown_node_is_rejected_until_its_address_is_set(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery, groups=0)
@@ -164,7 +164,7 @@ async def test_an_unknown_node_is_rejected_until_its_address_is_set(
 
 
 async def test_set_address_overrides_the_startup_configuration(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(100):
@@ -179,7 +179,7 @@ async def test_set_address_overrides_the_startup_configuration(
 
 
 async def test_a_node_that_starts_where_it_is_configured_has_not_moved(
-    autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
+    virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "trioraft.node")
     async with running_cluster(groups=0) as cluster:
@@ -190,7 +190,7 @@ async def test_a_node_that_starts_where_it_is_configured_has_not_moved(
 
 
 async def test_a_node_can_announce_its_own_new_address(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(100):
@@ -202,7 +202,7 @@ async def test_a_node_can_announce_its_own_new_address(
 
 
 async def test_a_restarted_node_learns_the_addresses_it_missed(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(100):
@@ -215,7 +215,7 @@ async def test_a_restarted_node_learns_the_addresses_it_missed(
 
 @pytest.mark.parametrize("chunk, count", [(16, 20), pytest.param(256, 300, marks=pytest.mark.slow)])
 async def test_a_new_peer_gets_all_addresses_before_its_store_id_is_pinned(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, chunk: int, count: int
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch, chunk: int, count: int
 ) -> None:
     """The addresses span several chunks, and arrive before the sender's store id is durable."""
     monkeypatch.setattr(_address_book, "_CHUNK", min(chunk, _address_book._CHUNK))
@@ -232,7 +232,7 @@ async def test_a_new_peer_gets_all_addresses_before_its_store_id_is_pinned(
 
 @pytest.mark.parametrize("first", [1, 2])
 async def test_concurrent_conflicting_announcements_converge(
-    autojump_clock: trio.testing.MockClock, first: int
+    virtual_time: None, first: int
 ) -> None:
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(100):
@@ -298,7 +298,7 @@ async def test_set_address_fails_on_a_stopped_node() -> None:
 
 
 async def test_a_node_can_stop_while_it_persists_an_address(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """The call succeeds once the address is durable; peers learn it after the next start."""
     async with running_cluster(groups=0) as cluster:
@@ -344,7 +344,7 @@ async def test_a_persisted_address_that_is_now_forbidden_does_not_prevent_startu
 
 
 async def test_an_address_is_announced_only_once_durable(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=0) as cluster:
         gate = trio.Event()
@@ -365,7 +365,7 @@ async def test_an_address_is_announced_only_once_durable(
 
 
 async def test_a_disk_error_fails_set_address_but_is_retried_for_gossip(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=0) as cluster:
 
@@ -392,7 +392,7 @@ async def test_a_disk_error_fails_set_address_but_is_retried_for_gossip(
 
 
 async def test_gossip_cannot_overfill_the_address_book(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_address_book, "ADDRESSES_MAX", 5)
     async with running_cluster(groups=0) as cluster:
@@ -409,7 +409,7 @@ async def test_gossip_cannot_overfill_the_address_book(
 
 
 async def test_an_implausible_timestamp_does_not_block_later_announcements(
-    autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
+    virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running_cluster(groups=0) as cluster:
         await eventually(lambda: all_live(cluster))
@@ -421,7 +421,7 @@ async def test_an_implausible_timestamp_does_not_block_later_announcements(
 
 
 async def test_simultaneous_connections_send_the_address_book_once(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=0, nodes=2) as cluster:
         with trio.fail_after(100):

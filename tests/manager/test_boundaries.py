@@ -6,8 +6,6 @@ import ast
 import re
 from pathlib import Path
 
-import trio.testing
-
 import trioraft
 from tests.manager.cluster import running_cluster
 
@@ -31,7 +29,7 @@ def test_no_other_module_uses_a_private_attribute_of_the_manager() -> None:
 
 
 async def test_internal_members_are_inherited_and_still_available(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     assert INTERNAL.isdisjoint(vars(trioraft.MultiRaftManager))
     async with running_cluster(nodes=1) as cluster:

@@ -9,7 +9,6 @@ from unittest.mock import patch
 
 import pytest
 import trio
-from trio.testing import MockClock
 
 import trioraft
 from tests.client.kit import connect
@@ -64,7 +63,7 @@ def clients_of(cluster) -> int:
     return sum(transport._server.statistics().clients for transport in transports)
 
 
-async def test_every_node_opens_a_group_by_name_or_id(autojump_clock: MockClock) -> None:
+async def test_every_node_opens_a_group_by_name_or_id(virtual_time: None) -> None:
     on_two = hosting(1, 2)
     async with placing(4, placement=lambda node_id: on_two(node_id) if node_id < 4 else None) as c:
         group = await c.nodes[3].up.create_group("books", "Ledger", replicas=2)
@@ -86,7 +85,7 @@ async def test_every_node_opens_a_group_by_name_or_id(autojump_clock: MockClock)
                 await manager.open("books", Map).get("key")
 
 
-async def test_a_numbered_group_on_other_nodes(autojump_clock: MockClock) -> None:
+async def test_a_numbered_group_on_other_nodes(virtual_time: None) -> None:
     async with running_cluster(nodes=3, members={1, 2}, machine=Ledger) as cluster:
         with trio.fail_after(120):
             third = cluster.nodes[3].up
@@ -104,7 +103,7 @@ async def test_a_numbered_group_on_other_nodes(autojump_clock: MockClock) -> Non
 
 
 async def test_commands_are_applied_once_while_a_group_moves(
-    autojump_clock: MockClock, seed: int, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     streams, dial = [], _connection._dial
 
@@ -154,7 +153,7 @@ async def test_commands_are_applied_once_while_a_group_moves(
         assert all(stored[length - 1] == item for item, length in results.items())
 
 
-async def test_a_replica_that_arrives_is_used(autojump_clock: MockClock) -> None:
+async def test_a_replica_that_arrives_is_used(virtual_time: None) -> None:
     async with placing(3, placement=hosting()) as cluster:
         group = await cluster.nodes[1].up.create_group("books", "Ledger", replicas=1)
         target = cluster.nodes[group.nodes[0] % 3 + 1].up
@@ -173,7 +172,7 @@ class Ledger2(Ledger):
         self.items.clear()
 
 
-async def test_a_lagging_local_replica_does_not_hide_an_upgrade(autojump_clock: MockClock) -> None:
+async def test_a_lagging_local_replica_does_not_hide_an_upgrade(virtual_time: None) -> None:
     config = PlacementConfig(objects=[Ledger2], directory=[1, 2, 3])
     async with placing(3, placement=lambda _: config) as cluster:
         await settle(cluster)
@@ -190,7 +189,7 @@ async def test_a_lagging_local_replica_does_not_hide_an_upgrade(autojump_clock: 
         await ledger.clear()
 
 
-async def test_a_lock_is_held_through_a_node_without_a_replica(autojump_clock: MockClock) -> None:
+async def test_a_lock_is_held_through_a_node_without_a_replica(virtual_time: None) -> None:
     async with placing(3, placement=hosting(1)) as cluster:
         await cluster.nodes[1].up.create_group("lock", Lock, replicas=1)
         events = []
@@ -207,7 +206,7 @@ async def test_a_lock_is_held_through_a_node_without_a_replica(autojump_clock: M
         assert events == ["in", "out"] * 3
 
 
-async def test_typed_values_through_a_node_without_a_replica(autojump_clock: MockClock) -> None:
+async def test_typed_values_through_a_node_without_a_replica(virtual_time: None) -> None:
     async with placing(3, placement=hosting(1)) as cluster, connect(cluster, 3) as client:
         await client.create_group("prices", Map[Decimal], replicas=1)
         await cluster.nodes[2].up.open("prices", Map[Decimal]).put("tea", Decimal("1.50"))
@@ -216,7 +215,7 @@ async def test_typed_values_through_a_node_without_a_replica(autojump_clock: Moc
 
 
 async def test_a_proxy_stays_with_its_group_when_the_name_is_reused(
-    autojump_clock: MockClock,
+    virtual_time: None,
 ) -> None:
     async with placing(4, placement=hosting(1, 2)) as cluster, connect(cluster, 1) as client:
         operator = cluster.nodes[2].up
@@ -242,7 +241,7 @@ async def test_a_proxy_stays_with_its_group_when_the_name_is_reused(
 
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_names_resolve_while_the_directory_has_no_quorum(
-    autojump_clock: MockClock, restarts: bool
+    virtual_time: None, restarts: bool
 ) -> None:
     async with placing(5, placement=hosting(4)) as cluster:
         await cluster.nodes[1].up.create_group("books", "Ledger", replicas=1)
@@ -259,7 +258,7 @@ async def test_names_resolve_while_the_directory_has_no_quorum(
 
 
 async def test_a_lagging_directory_replica_is_not_believed_over_a_current_one(
-    autojump_clock: MockClock,
+    virtual_time: None,
 ) -> None:
     async with placing(4, placement=hosting(1)) as cluster:
         first = cluster.nodes[1].up
@@ -280,7 +279,7 @@ async def test_a_lagging_directory_replica_is_not_believed_over_a_current_one(
 
 
 @pytest.mark.slow
-async def test_calls_end_when_the_node_stops(autojump_clock: MockClock) -> None:
+async def test_calls_end_when_the_node_stops(virtual_time: None) -> None:
     async with placing(3, placement=hosting(1)) as cluster:
         manager = cluster.nodes[2].up
         await manager.create_group("books", "Ledger", replicas=1)
@@ -302,7 +301,7 @@ async def test_calls_end_when_the_node_stops(autojump_clock: MockClock) -> None:
 
 
 async def test_a_transport_that_cannot_open_client_streams(
-    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     default = MultiplexedTransport.open_client_stream
     monkeypatch.setattr(MemoryTransport, "open_client_stream", default)

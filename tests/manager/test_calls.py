@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -15,6 +14,7 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.clocks import Gate
 from trioraft import (
     BusyError,
     CallsDelayed,
@@ -66,12 +66,12 @@ class BlockingTally(Tally):
 class HangingTally(BlockingTally):
     """Hangs in `put` on the nodes listed in `STUCK`."""
 
-    STUCK: ClassVar[dict[int, threading.Event]] = {}
+    STUCK: ClassVar[dict[int, Gate]] = {}
 
     @command
     def put(self, value: Any) -> int:
         if self.context.node_id in self.STUCK:
-            self.STUCK[self.context.node_id].wait(60)
+            self.STUCK[self.context.node_id].wait()
         self.commands.append(value)
         return len(self.commands)
 
@@ -136,9 +136,7 @@ async def leader_and_others(cluster: Cluster) -> tuple[SimNode, list[SimNode]]:
 
 
 @pytest.mark.parametrize("machine", [Tally, BlockingTally])
-async def test_a_killed_leader_fails_no_call(
-    thread_clock: trio.testing.MockClock, machine: type[Tally]
-) -> None:
+async def test_a_killed_leader_fails_no_call(virtual_time: None, machine: type[Tally]) -> None:
     async with running_tallies(machine) as cluster:
         with trio.fail_after(60):
             leader, others = await leader_and_others(cluster)
@@ -159,9 +157,7 @@ async def test_a_killed_leader_fails_no_call(
             assert 0.9 * E < max(client.longest for client in clients) < election + 0.2
 
 
-async def test_whatever_happens_each_call_is_applied_once(
-    autojump_clock: trio.testing.MockClock, seed: int
-) -> None:
+async def test_whatever_happens_each_call_is_applied_once(virtual_time: None, seed: int) -> None:
     """Inject crashes, one- and two-way partitions, snapshots and cancellations. Only the library
     retries.
     """
@@ -228,13 +224,13 @@ async def test_whatever_happens_each_call_is_applied_once(
 
 
 async def test_the_next_leader_completes_calls_stuck_on_a_hung_state_machine(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_tallies(HangingTally) as cluster:
         with trio.fail_after(60):
             leader, others = await leader_and_others(cluster)
             await tally(leader).put("before")
-            HangingTally.STUCK[leader.node_id] = threading.Event()
+            HangingTally.STUCK[leader.node_id] = Gate()
             try:
                 async with trio.open_nursery() as nursery:
                     for number, node in enumerate([leader, *others] * 10):
@@ -254,7 +250,7 @@ async def test_the_next_leader_completes_calls_stuck_on_a_hung_state_machine(
 
 
 async def test_calls_and_queries_wait_for_a_majority_and_report_the_delay(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_tallies() as cluster:
         with trio.fail_after(200):
@@ -291,9 +287,7 @@ async def test_calls_and_queries_wait_for_a_majority_and_report_the_delay(
 
 
 @pytest.mark.parametrize("count", [2_000, pytest.param(10_000, marks=pytest.mark.slow)])
-async def test_thousands_of_calls_at_once(
-    autojump_clock: trio.testing.MockClock, count: int
-) -> None:
+async def test_thousands_of_calls_at_once(virtual_time: None, count: int) -> None:
     async with running_tallies() as cluster:
         with trio.fail_after(200):
             _, (node, *_) = await leader_and_others(cluster)
@@ -306,7 +300,7 @@ async def test_thousands_of_calls_at_once(
 
 
 async def test_calls_beyond_calls_max_are_rejected(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_tallies(nodes=2, group_config=GroupConfig(calls_max=100)) as cluster:
         with trio.fail_after(60):
@@ -327,9 +321,7 @@ async def test_calls_beyond_calls_max_are_rejected(
 class TestSessions:
     """How the library manages the session of a replicated object."""
 
-    async def test_the_first_call_opens_the_session(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_the_first_call_opens_the_session(self, virtual_time: None) -> None:
         async with running_tallies() as cluster:
             with trio.fail_after(60):
                 leader, others = await leader_and_others(cluster)
@@ -341,9 +333,7 @@ class TestSessions:
                     await tally(others[0]).put("x")
                     assert leader.group().status().last_index == last + entries
 
-    async def test_an_evicted_session_is_replaced(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_an_evicted_session_is_replaced(self, virtual_time: None) -> None:
         async with running_tallies(group_config=GroupConfig(sessions_max=1)) as cluster:
             with trio.fail_after(60):
                 for place in range(1, 10):
@@ -351,7 +341,7 @@ class TestSessions:
                 assert await cluster.settle() == list(range(1, 10))
 
     async def test_a_possibly_applied_call_is_not_retried_in_a_new_session(
-        self, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+        self, virtual_time: None, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         resend_no_responses(monkeypatch)
         async with running_tallies(group_config=GroupConfig(sessions_max=1)) as cluster:
@@ -368,9 +358,7 @@ class TestSessions:
                 assert await tally(node).put("after") == 4
                 assert (await cluster.settle()).count("once") == 1
 
-    async def test_a_restarted_object_opens_a_new_session(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_a_restarted_object_opens_a_new_session(self, virtual_time: None) -> None:
         async with running_tallies() as cluster:
             with trio.fail_after(60):
                 _, (node, _) = await leader_and_others(cluster)
@@ -405,13 +393,11 @@ class TestAnswers:
                     cluster.network.heal_all()
                 return answers[0], (await cluster.settle()).count("once")
 
-    async def test_a_lost_result_is_returned_from_the_cache(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_a_lost_result_is_returned_from_the_cache(self, virtual_time: None) -> None:
         assert await self.lose_answer(200_000) == (b"x" * 200_000, 1)
 
     async def test_a_lost_result_too_large_to_cache_raises_result_error(
-        self, autojump_clock: trio.testing.MockClock
+        self, virtual_time: None
     ) -> None:
         answer, count = await self.lose_answer(400_000)
         assert isinstance(answer, ResultError)
@@ -419,7 +405,7 @@ class TestAnswers:
         assert count == 1
 
     async def test_a_large_result_is_returned_on_the_first_attempt(
-        self, autojump_clock: trio.testing.MockClock
+        self, virtual_time: None
     ) -> None:
         async with running_tallies() as cluster:
             with trio.fail_after(60):
@@ -429,7 +415,7 @@ class TestAnswers:
 
 
 async def test_a_replica_gets_a_snapshot_while_its_caller_waits(
-    thread_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     resend_no_responses(monkeypatch)
     async with running_tallies(
@@ -477,7 +463,7 @@ class NewerTally(Tally):
         return len(self.commands)
 
 
-async def test_an_upgrade_outlives_the_leader(autojump_clock: trio.testing.MockClock) -> None:
+async def test_an_upgrade_outlives_the_leader(virtual_time: None) -> None:
     async with running_tallies(NewerTally) as cluster:
         with trio.fail_after(60):
             leader, others = await leader_and_others(cluster)
@@ -494,9 +480,7 @@ async def test_an_upgrade_outlives_the_leader(autojump_clock: trio.testing.MockC
 class TestTheEnd:
     """Pending calls on a replica that is stopped or removed."""
 
-    async def test_calls_fail_when_the_replica_stops(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_calls_fail_when_the_replica_stops(self, virtual_time: None) -> None:
         async with running_tallies(nodes=2) as cluster:
             with trio.fail_after(60):
                 _, (node,) = await leader_and_others(cluster)
@@ -515,9 +499,7 @@ class TestTheEnd:
                         await node.up.remove_group(1, force=True)
                     assert trio.current_time() - begun < 0.1
 
-    async def test_errors_distinguish_sent_from_unsent_calls(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_errors_distinguish_sent_from_unsent_calls(self, virtual_time: None) -> None:
         async with running_tallies() as cluster:
             with trio.fail_after(60):
                 leader, _ = await leader_and_others(cluster)
@@ -536,9 +518,7 @@ class TestTheEnd:
                         await trio.sleep(1)
                         await leader.up.remove_group(1, force=True)
 
-    async def test_calls_fail_when_the_replica_is_removed(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_calls_fail_when_the_replica_is_removed(self, virtual_time: None) -> None:
         async with running_tallies(nodes=4) as cluster:
             with trio.fail_after(120):
                 leader, (node, *_) = await leader_and_others(cluster)
@@ -564,7 +544,7 @@ class TestTheEnd:
                 assert tally(leader).commands == ["x"]
 
     async def test_calls_fail_on_a_learner_that_missed_its_removal(
-        self, autojump_clock: trio.testing.MockClock
+        self, virtual_time: None
     ) -> None:
         async with running_tallies(nodes=4) as cluster:
             with trio.fail_after(120):
@@ -585,9 +565,7 @@ class TestTheEnd:
                 ):
                     await tally(node).put("y")
 
-    async def test_a_clean_shutdown_fails_all_pending_calls(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_a_clean_shutdown_fails_all_pending_calls(self, virtual_time: None) -> None:
         async with running_tallies() as cluster:
             with trio.fail_after(60):
                 _, (node, *_) = await leader_and_others(cluster)

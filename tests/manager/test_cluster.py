@@ -25,7 +25,7 @@ from .cluster import Cluster, Journal, SimNode, eventually, propose_until_done, 
 
 
 async def test_a_proposal_on_any_node_is_applied_everywhere_and_returns_its_result(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(30):
@@ -40,7 +40,7 @@ async def test_a_proposal_on_any_node_is_applied_everywhere_and_returns_its_resu
 
 
 async def test_declared_errors_reach_callers_on_any_node_and_stop_no_replica(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(30):
@@ -54,7 +54,7 @@ async def test_declared_errors_reach_callers_on_any_node_and_stop_no_replica(
 
 
 async def test_MG_12_a_failing_machine_stops_its_group_and_no_other(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=2) as cluster:
         with trio.fail_after(60):
@@ -86,7 +86,7 @@ class OnlyOnce(Journal):
 
 
 async def test_a_dead_group_on_a_live_node_is_detached_and_another_replica_leads(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=OnlyOnce) as cluster:
         with trio.fail_after(60):
@@ -102,7 +102,7 @@ async def test_a_dead_group_on_a_live_node_is_detached_and_another_replica_leads
 
 
 async def test_MG_7_leader_restarts_while_followers_sleep(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=5) as cluster:
         with trio.fail_after(120):
@@ -120,7 +120,7 @@ async def test_MG_7_leader_restarts_while_followers_sleep(
 
 
 async def test_a_new_leader_is_found_within_five_timeouts_of_a_crash(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=20) as cluster:
         with trio.fail_after(120):
@@ -136,7 +136,7 @@ async def test_a_new_leader_is_found_within_five_timeouts_of_a_crash(
 
 
 async def test_PV_1_an_isolated_node_returns_without_a_trace(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(600):
@@ -155,7 +155,7 @@ async def test_PV_1_an_isolated_node_returns_without_a_trace(
 
 
 async def test_PV_3_a_deaf_leader_steps_down_and_another_is_elected(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
@@ -171,7 +171,7 @@ async def test_PV_3_a_deaf_leader_steps_down_and_another_is_elected(
 
 
 async def test_MG_5_an_idle_cluster_sends_only_node_heartbeats(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=50) as cluster:
         with trio.fail_after(120):
@@ -209,7 +209,7 @@ WORK: dict[str, Callable[[Cluster, SimNode], Awaitable[object]]] = {
 
 @pytest.mark.parametrize("work", WORK)
 async def test_MG_3_an_idle_group_serves_requests_immediately(
-    autojump_clock: trio.testing.MockClock, work: str
+    virtual_time: None, work: str
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
@@ -222,7 +222,7 @@ async def test_MG_3_an_idle_group_serves_requests_immediately(
 
 
 async def test_MG_5_a_dead_follower_keeps_no_group_awake_and_is_caught_up_when_it_returns(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=10) as cluster:
         with trio.fail_after(300):
@@ -241,7 +241,7 @@ async def test_MG_5_a_dead_follower_keeps_no_group_awake_and_is_caught_up_when_i
 
 
 async def test_MG_11_a_flood_for_unknown_groups_creates_nothing(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     from trioraft._types import EntryId, GroupKey, Member
     from trioraft.core import RequestVote
@@ -264,7 +264,7 @@ async def test_MG_11_a_flood_for_unknown_groups_creates_nothing(
 
 
 async def test_MG_2_an_election_in_one_group_does_not_change_the_term_of_another(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=2) as cluster:
         with trio.fail_after(120):
@@ -280,7 +280,7 @@ async def test_MG_2_an_election_in_one_group_does_not_change_the_term_of_another
 
 
 async def test_CL_4_a_cancelled_proposal_leaves_no_waiter_and_may_commit(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
@@ -293,7 +293,7 @@ async def test_CL_4_a_cancelled_proposal_leaves_no_waiter_and_may_commit(
 
 
 async def test_forwarded_proposals_have_an_unknown_outcome_after_a_leader_crash(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """The outcome of a forward whose leader dies is unknown; no caller hangs."""
     outcomes: list[str] = []
@@ -319,7 +319,7 @@ async def test_forwarded_proposals_have_an_unknown_outcome_after_a_leader_crash(
 
 
 async def test_fate_resolves_an_unknown_outcome(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(sync_seconds=0.05) as cluster:
         with trio.fail_after(60):
@@ -334,7 +334,7 @@ async def test_fate_resolves_an_unknown_outcome(
 
 
 async def test_a_clean_shutdown_triggers_an_election_without_a_liveness_timeout(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
@@ -352,7 +352,7 @@ async def test_a_clean_shutdown_triggers_an_election_without_a_liveness_timeout(
 
 
 async def test_a_stopped_node_fails_all_pending_calls(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     errors: list[Exception] = []
 
@@ -389,7 +389,7 @@ async def test_a_stopped_node_fails_all_pending_calls(
 
 
 async def test_a_wiped_disk_under_an_old_node_id_is_rejected_on_both_sides(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     from trioraft.storage import SimulatedDisk
 
@@ -414,7 +414,7 @@ async def test_a_wiped_disk_under_an_old_node_id_is_rejected_on_both_sides(
 
 
 async def test_add_group_rejects_duplicates_and_invalid_arguments(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
@@ -432,7 +432,7 @@ async def test_add_group_rejects_duplicates_and_invalid_arguments(
 
 
 async def test_a_removed_group_stays_removed_until_a_higher_incarnation(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
@@ -453,7 +453,7 @@ async def test_a_removed_group_stays_removed_until_a_higher_incarnation(
 
 
 async def test_an_exception_in_the_manager_block_propagates_unwrapped(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     from trioraft import MemoryNetwork, MemoryStorage, MemoryTransport, open_manager
 
@@ -470,7 +470,7 @@ async def test_an_exception_in_the_manager_block_propagates_unwrapped(
             raise Mine
 
 
-async def test_a_one_node_group_works_alone(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_one_node_group_works_alone(virtual_time: None) -> None:
     async with running_cluster(nodes=1) as cluster:
         with trio.fail_after(30):
             leader = await cluster.leader()
@@ -478,7 +478,7 @@ async def test_a_one_node_group_works_alone(autojump_clock: trio.testing.MockClo
 
 
 async def test_an_oversized_command_is_rejected_before_it_is_logged(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(group_config=GroupConfig(entry_bytes_max=100)) as cluster:
         with trio.fail_after(30):
@@ -490,13 +490,13 @@ async def test_an_oversized_command_is_rejected_before_it_is_logged(
 
 
 async def test_an_election_timeout_below_five_heartbeats_is_rejected(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     with pytest.raises(trioraft.ConfigError, match="at least 5 times"):
         MultiRaftConfig(heartbeat_interval=0.3, election_timeout=1.0)
 
 
-async def test_events_report_roles_and_liveness(autojump_clock: trio.testing.MockClock) -> None:
+async def test_events_report_roles_and_liveness(virtual_time: None) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
             leader = await cluster.leader()
@@ -516,7 +516,7 @@ class Generous(Journal):
 
 
 async def test_an_oversized_result_fails_when_forwarded_but_works_on_the_leader(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Generous) as cluster:
         with trio.fail_after(30):
@@ -529,7 +529,7 @@ async def test_an_oversized_result_fails_when_forwarded_but_works_on_the_leader(
 
 
 async def test_an_entry_limit_above_the_frame_limit_is_rejected(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     from trioraft import MemoryStorage, TcpTransport, open_manager
 
@@ -544,7 +544,7 @@ async def test_an_entry_limit_above_the_frame_limit_is_rejected(
 
 
 async def test_losing_the_other_connection_fails_no_request(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     routers: dict[int, Router] = {}
     connected = Router.connected
@@ -573,7 +573,7 @@ async def test_losing_the_other_connection_fails_no_request(
 
 
 async def test_a_restarted_node_gets_responses_to_its_first_requests(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """The leader may have opened only one of its two connections to that node so far."""
     async with running_cluster() as cluster:

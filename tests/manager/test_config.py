@@ -76,7 +76,7 @@ def test_a_config_of_the_wrong_type_names_the_expected_class(
 
 @pytest.mark.parametrize("interval", [0.05, 0.2])
 async def test_heartbeat_interval_sets_the_node_heartbeat_rate(
-    autojump_clock: trio.testing.MockClock, interval: float
+    virtual_time: None, interval: float
 ) -> None:
     async with running_cluster(config=MultiRaftConfig(heartbeat_interval=interval)) as cluster:
         with trio.fail_after(60):
@@ -87,9 +87,7 @@ async def test_heartbeat_interval_sets_the_node_heartbeat_rate(
 
 
 @pytest.mark.parametrize("timeout", [1.0, 5.0])
-async def test_election_timeout_sets_the_failover_time(
-    autojump_clock: trio.testing.MockClock, timeout: float
-) -> None:
+async def test_election_timeout_sets_the_failover_time(virtual_time: None, timeout: float) -> None:
     async with running_cluster(config=MultiRaftConfig(election_timeout=timeout)) as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader()
@@ -101,7 +99,7 @@ async def test_election_timeout_sets_the_failover_time(
 
 
 async def test_forward_timeout_bounds_the_wait_for_an_unresponsive_leader(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """The disks stall for less than an election timeout, so the leader stays live."""
     config = MultiRaftConfig(election_timeout=20.0, forward_timeout=0.5)
@@ -119,7 +117,7 @@ async def test_forward_timeout_bounds_the_wait_for_an_unresponsive_leader(
 
 
 async def test_forwards_max_bounds_the_proposals_that_wait_for_another_node(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(config=MultiRaftConfig(forwards_max=1)) as cluster:
         with trio.fail_after(60):
@@ -169,7 +167,7 @@ async def test_apply_threads_limits_concurrent_blocking_state_machines(threads: 
 
 
 async def test_shutdown_timeout_bounds_the_wait_for_peers_that_do_not_acknowledge(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(
         config=MultiRaftConfig(shutdown_timeout=0.2, election_timeout=20.0)

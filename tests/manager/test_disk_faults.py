@@ -22,7 +22,7 @@ def fill(node: SimNode) -> None:
 
 
 async def test_ST_6_a_node_with_a_full_disk_yields_leadership_and_resumes_with_space(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=3) as cluster:
         with trio.fail_after(120):
@@ -50,7 +50,7 @@ async def test_ST_6_a_node_with_a_full_disk_yields_leadership_and_resumes_with_s
 
 
 async def test_ST_6_acknowledged_writes_survive_a_restart_after_a_full_disk(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
@@ -69,7 +69,7 @@ async def test_ST_6_acknowledged_writes_survive_a_restart_after_a_full_disk(
 
 
 async def test_ST_5_a_failed_sync_stops_all_groups_of_the_node_and_peers_see_it(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=3) as cluster:
         with trio.fail_after(120):
@@ -99,7 +99,7 @@ async def test_ST_5_a_failed_sync_stops_all_groups_of_the_node_and_peers_see_it(
 
 
 async def test_a_leader_with_a_hung_disk_is_replaced_despite_its_heartbeats(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(300):
@@ -165,7 +165,7 @@ async def test_MG_12_a_slow_machine_in_a_thread_does_not_delay_other_groups(
 
 
 async def test_removing_a_group_with_corrupt_metadata_requires_its_incarnation(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """The caller must name the incarnation. A wrong guess would let the same replica return without
     its vote.
@@ -208,7 +208,7 @@ async def test_removing_a_group_with_corrupt_metadata_requires_its_incarnation(
 
 
 async def test_a_cancelled_removal_can_be_resumed(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     disk = SimulatedDisk(random.Random(1))
     storage = trioraft.WalStorage(trioraft.StorageConfig(base_dir="/data"), disk=disk.mount())

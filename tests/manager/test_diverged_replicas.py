@@ -82,7 +82,7 @@ async def add(cluster: Cluster, count: int = 5) -> None:
 @pytest.mark.parametrize("machine", [Account, BlockingAccount])
 @pytest.mark.parametrize("is_leader", [False, True])
 async def test_an_attribute_set_on_one_node_is_detected_and_repaired(
-    thread_clock: trio.testing.MockClock, nodes: int, machine: Callable[[], Any], is_leader: bool
+    virtual_time: None, nodes: int, machine: Callable[[], Any], is_leader: bool
 ) -> None:
     async with running_cluster(machine=machine, nodes=nodes) as cluster:
         with trio.fail_after(60):
@@ -114,7 +114,7 @@ async def test_an_attribute_set_on_one_node_is_detected_and_repaired(
     "machine", [Account, pytest.param(BlockingAccount, marks=pytest.mark.slow)]
 )
 async def test_a_nondeterministic_state_machine_is_reported_once_a_minute(
-    thread_clock: trio.testing.MockClock, machine: Any
+    virtual_time: None, machine: Any
 ) -> None:
     async with running_cluster(machine=machine) as cluster:
         with trio.fail_after(300):
@@ -132,7 +132,7 @@ async def test_a_nondeterministic_state_machine_is_reported_once_a_minute(
 
 
 async def test_a_mutating_query_is_detected_without_a_later_command(
-    thread_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Account) as cluster:
         with trio.fail_after(60):
@@ -144,7 +144,7 @@ async def test_a_mutating_query_is_detected_without_a_later_command(
             assert told(cluster, ReplicaDiffers)[leader.node_id][0].attributes == ("reads",)
 
 
-async def test_an_idle_group_compares_nothing(thread_clock: trio.testing.MockClock) -> None:
+async def test_an_idle_group_compares_nothing(virtual_time: None) -> None:
     async with running_cluster(machine=Account) as cluster:
         with trio.fail_after(300):
             leader = await cluster.leader()
@@ -162,7 +162,7 @@ async def test_an_idle_group_compares_nothing(thread_clock: trio.testing.MockClo
             assert leader.group().status().astray == {}
 
 
-async def test_replicas_are_compared_under_load(thread_clock: trio.testing.MockClock) -> None:
+async def test_replicas_are_compared_under_load(virtual_time: None) -> None:
     """Each replica must compute its digest at exactly the requested index, under load."""
     async with running_cluster(machine=Account) as cluster:
         with trio.fail_after(60):
@@ -198,7 +198,7 @@ class UpgradedAccount(Account):
 
 @pytest.mark.parametrize("upgraded", [1, 2])
 async def test_an_attribute_only_on_upgraded_replicas_is_not_divergence(
-    thread_clock: trio.testing.MockClock, upgraded: int
+    virtual_time: None, upgraded: int
 ) -> None:
     kinds = iter([UpgradedAccount] * upgraded + [Account] * 3)
     async with running_cluster(machine=lambda: next(kinds)()) as cluster:  # type: ignore[arg-type]  # noqa: PLW0108  # a new class per call
@@ -213,7 +213,7 @@ async def test_an_attribute_only_on_upgraded_replicas_is_not_divergence(
 
 
 async def test_a_rolling_upgrade_is_not_divergence(
-    thread_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     kind: type[Account] = Account
     async with running_cluster(machine=lambda: kind()) as cluster:  # type: ignore[arg-type]  # noqa: PLW0108  # late binding
@@ -238,7 +238,7 @@ async def test_a_rolling_upgrade_is_not_divergence(
             assert told(cluster, ReplicaDiffers)[2][0].attributes == ("limit",)
 
 
-async def test_a_diverged_learner_is_repaired(thread_clock: trio.testing.MockClock) -> None:
+async def test_a_diverged_learner_is_repaired(virtual_time: None) -> None:
     async with running_cluster(machine=Account, nodes=4, members={1, 2, 3}) as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader()
@@ -287,7 +287,7 @@ class NoDigest(Tables):
     "machine, attributes", [(Tables, ("b",)), (OneDigest, ("state",)), (NoDigest, None)]
 )
 async def test_a_state_machine_that_defines_a_digest_is_compared(
-    thread_clock: trio.testing.MockClock, machine: Any, attributes: Any
+    virtual_time: None, machine: Any, attributes: Any
 ) -> None:
     async with running_cluster(machine=machine) as cluster:
         with trio.fail_after(60):
@@ -304,7 +304,7 @@ async def test_a_state_machine_that_defines_a_digest_is_compared(
 
 
 async def test_a_digest_that_raises_is_reported_and_stops_nothing(
-    thread_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Tables) as cluster:
         with trio.fail_after(60):
@@ -328,7 +328,7 @@ async def test_a_digest_that_raises_is_reported_and_stops_nothing(
 
 @pytest.mark.parametrize("machine", [Account, BlockingAccount])
 async def test_a_replica_is_repaired_under_load_and_applies_each_command_once(
-    thread_clock: trio.testing.MockClock, machine: Any
+    virtual_time: None, machine: Any
 ) -> None:
     async with running_cluster(machine=machine) as cluster:
         with trio.fail_after(120):
@@ -352,7 +352,7 @@ async def test_a_replica_is_repaired_under_load_and_applies_each_command_once(
 
 
 async def test_a_repaired_replica_restarts_from_the_repaired_state(
-    thread_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """Restoring its own earlier snapshot and log would bring the divergence back."""
     async with running_cluster(machine=Account) as cluster:
@@ -370,7 +370,7 @@ async def test_a_repaired_replica_restarts_from_the_repaired_state(
 
 
 async def test_divergence_is_detected_again_after_a_restart(
-    thread_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Account) as cluster:
         with trio.fail_after(60):
@@ -389,7 +389,7 @@ async def test_divergence_is_detected_again_after_a_restart(
 
 
 async def test_a_diverged_leader_transfers_leadership_to_a_healthy_replica(
-    thread_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Account, nodes=5) as cluster:
         with trio.fail_after(60):
@@ -404,7 +404,7 @@ async def test_a_diverged_leader_transfers_leadership_to_a_healthy_replica(
 
 
 async def test_an_unrepairable_replica_serves_no_local_reads_and_does_not_lead(
-    thread_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Tables) as cluster:  # which has no restore()
         with trio.fail_after(60):
@@ -437,7 +437,7 @@ async def test_an_unrepairable_replica_serves_no_local_reads_and_does_not_lead(
 
 
 async def test_a_diverged_replica_leads_only_while_no_other_has_the_full_log(
-    thread_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Tables) as cluster:
         with trio.fail_after(120):

@@ -14,6 +14,7 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.clocks import jump
 from trioraft import (
     ApplyContext,
     DiskSpaceChanged,
@@ -98,7 +99,7 @@ def test_actionable_events_are_logged_as_warnings_or_errors(
 
 
 async def test_a_flapping_peer_is_logged_twice_a_minute_and_with_its_final_state(
-    autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
+    virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "trioraft")
     announcer = Announcer(Counters(), clock=trio.current_time)
@@ -119,7 +120,7 @@ async def test_a_flapping_peer_is_logged_twice_a_minute_and_with_its_final_state
 
 
 async def test_a_flapping_peer_that_recovers_leaves_no_stale_final_warning(
-    autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
+    virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING, "trioraft")
     announcer = Announcer(Counters(), clock=trio.current_time)
@@ -134,7 +135,7 @@ async def test_a_flapping_peer_that_recovers_leaves_no_stale_final_warning(
 
 
 async def test_a_rate_limited_event_repeats_while_its_cause_persists(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     seen = list[float]()
 
@@ -172,7 +173,7 @@ def test_each_counter_is_counted() -> None:
 
 
 async def test_PV_10_a_slow_round_trip_is_logged_and_leadership_is_stable(
-    autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
+    virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING, "trioraft")
     async with running_cluster() as cluster:
@@ -192,20 +193,17 @@ async def test_PV_10_a_slow_round_trip_is_logged_and_leadership_is_stable(
 class Slow(Journal):
     """Advances the clock by the number of seconds in the command."""
 
-    clock: trio.testing.MockClock
-
     def apply(self, command: Any, context: ApplyContext) -> Any:
-        Slow.clock.jump(command)
+        jump(command)
         return super().apply(command, context)
 
 
 async def test_a_state_machine_that_blocks_the_event_loop_is_named_as_the_cause(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.setattr("trioraft.group._applier.perf_counter", trio.current_time)
-    Slow.clock = autojump_clock
     async with running_cluster(machine=Slow) as cluster:
         with trio.fail_after(300):
             for seconds in (0.9, 0.8, 0.7):
@@ -223,13 +221,13 @@ async def test_a_state_machine_that_blocks_the_event_loop_is_named_as_the_cause(
 
 
 async def test_other_code_that_blocks_the_event_loop_is_reported_without_a_group(
-    autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
+    virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running_cluster(nodes=1) as cluster:
         with trio.fail_after(300):
             node = await cluster.leader()
             for _ in range(5):
-                autojump_clock.jump(0.6)  # simulate unrelated code that blocks the loop
+                jump(0.6)  # simulate unrelated code that blocks the loop
                 await trio.sleep(5)
             (event,) = node.events.of(EventLoopBlocked)
             assert (event.code, event.group_id) == (None, None)
@@ -238,7 +236,7 @@ async def test_other_code_that_blocks_the_event_loop_is_reported_without_a_group
 
 
 async def test_a_stalled_event_loop_is_not_reported_as_a_slow_round_trip(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     watches: list[LoopWatch] = []
 

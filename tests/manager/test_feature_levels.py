@@ -68,19 +68,19 @@ async def lead(cluster, node_id):
 
 
 @pytest.mark.parametrize("count", [1, 3])
-async def test_the_first_command_of_a_new_group_has_the_newest_level(thread_clock, count, seed):
+async def test_the_first_command_of_a_new_group_has_the_newest_level(virtual_time, count, seed):
     async with nodes(nodes=count, new=range(1, count + 1), seed=seed) as cluster:
         assert await machine(cluster, 1).note() == FEATURE_LEVEL
 
 
-async def test_the_log_of_a_plain_state_machine_gets_no_level_entry(thread_clock):
+async def test_the_log_of_a_plain_state_machine_gets_no_level_entry(virtual_time):
     async with nodes(new=[1, 2, 3], machine=Journal) as cluster:
         group = (await cluster.leader()).group()
         await group.propose("first")
         assert (group.machine.indexes, levels(cluster)) == ([2], {0})
 
 
-async def test_an_idle_group_rises_with_its_last_node_and_replays_as_before(thread_clock):
+async def test_an_idle_group_rises_with_its_last_node_and_replays_as_before(virtual_time):
     async with nodes(new=[1, 2], old=[3]) as cluster:
         await lead(cluster, 1)
         assert await machine(cluster, 2).note() == 0
@@ -96,12 +96,12 @@ async def test_an_idle_group_rises_with_its_last_node_and_replays_as_before(thre
             assert node.group().machine.seen == [0, 0, FEATURE_LEVEL]
 
 
-async def test_a_member_that_never_connected_holds_the_level_back(thread_clock):
+async def test_a_member_that_never_connected_holds_the_level_back(virtual_time):
     async with nodes(new=[1, 2]) as cluster:
         assert await machine(cluster, 1).note() == 0
 
 
-async def test_a_learner_holds_the_level_back_until_it_is_removed(thread_clock):
+async def test_a_learner_holds_the_level_back_until_it_is_removed(virtual_time):
     async with nodes(nodes=4, members=[1, 2, 3], new=[1, 2], old=[3, 4]) as cluster:
         await cluster.join(4)
         await lead(cluster, 1)
@@ -114,7 +114,7 @@ async def test_a_learner_holds_the_level_back_until_it_is_removed(thread_clock):
         await eventually(lambda: group.status().feature_level == FEATURE_LEVEL)
 
 
-async def test_a_node_that_is_being_added_holds_the_level_back(thread_clock):
+async def test_a_node_that_is_being_added_holds_the_level_back(virtual_time):
     async with nodes(nodes=3, members=[1, 2], new=[1], old=[2, 3]) as cluster:
         await cluster.join(3)
         await lead(cluster, 1)
@@ -137,7 +137,7 @@ async def test_a_node_that_is_being_added_holds_the_level_back(thread_clock):
         assert await machine(cluster, 1).note() == 0
 
 
-async def test_snapshots_carry_the_level(thread_clock):
+async def test_snapshots_carry_the_level(virtual_time):
     config = GroupConfig(snapshot_entries=5, keep_entries=0)
     async with nodes(nodes=4, members=[1, 2, 3], new=[1, 2, 3, 4], group_config=config) as cluster:
         await machine(cluster, 1).note()
@@ -153,7 +153,7 @@ async def test_snapshots_carry_the_level(thread_clock):
 
 
 @pytest.mark.parametrize("asked", [1, 2])
-async def test_an_older_node_cannot_join(thread_clock, asked):
+async def test_an_older_node_cannot_join(virtual_time, asked):
     async with nodes(nodes=4, members=[1, 2, 3], new=[1, 2, 3], old=[4]) as cluster:
         await machine(cluster, 1).note()
         await lead(cluster, 1)
@@ -164,7 +164,7 @@ async def test_an_older_node_cannot_join(thread_clock, asked):
         assert not cluster.nodes[1].group().status().learners
 
 
-async def test_an_older_node_that_starts_late_gets_nothing_and_never_votes(thread_clock):
+async def test_an_older_node_that_starts_late_gets_nothing_and_never_votes(virtual_time):
     async with nodes(nodes=2, members=[1], new=[1]) as cluster:
         await machine(cluster, 1).note()
         group = cluster.nodes[1].group()
@@ -189,7 +189,7 @@ async def test_an_older_node_that_starts_late_gets_nothing_and_never_votes(threa
         await group.change_membership(voters=[1, 2])
 
 
-async def test_a_method_of_a_higher_level_is_rejected_until_the_group_has_it(thread_clock):
+async def test_a_method_of_a_higher_level_is_rejected_until_the_group_has_it(virtual_time):
     async with nodes(new=[1, 2], old=[3]) as cluster, connect(cluster) as client:
         for caller in (machine(cluster, 1), client.open(1, Levels)):
             with pytest.raises(VersionError, match="needs feature level 1.*Nothing is in the log"):
@@ -200,7 +200,7 @@ async def test_a_method_of_a_higher_level_is_rejected_until_the_group_has_it(thr
             assert await caller.added() == "library"
 
 
-async def test_a_subclass_may_reuse_the_name_of_an_added_method(thread_clock):
+async def test_a_subclass_may_reuse_the_name_of_an_added_method(virtual_time):
     class Own(Levels):
         @command
         def added(self, text):
@@ -210,7 +210,7 @@ async def test_a_subclass_may_reuse_the_name_of_an_added_method(thread_clock):
         assert await machine(cluster, 1).added("own") == "own"
 
 
-async def test_status_shows_the_software_of_each_node_and_warns_of_differences(thread_clock):
+async def test_status_shows_the_software_of_each_node_and_warns_of_differences(virtual_time):
     async with nodes(new=[1], old=[3]) as cluster:
         with (
             patch("sqlite3.sqlite_version_info", (3, 99, 1)),
@@ -226,7 +226,7 @@ async def test_status_shows_the_software_of_each_node_and_warns_of_differences(t
         assert "3.98.2 on node 2" in texts["python-versions"]
 
 
-async def test_an_added_method_does_not_hide_that_of_a_mixin(thread_clock):
+async def test_an_added_method_does_not_hide_that_of_a_mixin(virtual_time):
     class Mixin(Replicated):
         @command
         def set_quota(self, text):
@@ -246,7 +246,7 @@ async def test_an_added_method_does_not_hide_that_of_a_mixin(thread_clock):
         assert "of the 50 bytes" in cluster.nodes[1].group().status().warnings[0]
 
 
-async def test_a_migration_waits_for_level_1(thread_clock):
+async def test_a_migration_waits_for_level_1(virtual_time):
     class Migrating(Levels):
         @migration(version=2)
         def _forget(self):

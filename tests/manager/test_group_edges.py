@@ -29,7 +29,7 @@ class BlockingExiting(Exiting):
 
 @pytest.mark.parametrize("machine", [Exiting, BlockingExiting])
 async def test_system_exit_in_a_state_machine_stops_only_its_group(
-    thread_clock: trio.testing.MockClock, machine: type[Journal]
+    virtual_time: None, machine: type[Journal]
 ) -> None:
     async with running_cluster(machine=machine, groups=2) as cluster:
         with trio.fail_after(60):
@@ -42,7 +42,7 @@ async def test_system_exit_in_a_state_machine_stops_only_its_group(
 
 
 async def test_proposals_overtaken_by_a_snapshot_fail_as_dropped_or_unknown(
-    thread_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(
         group_config=GroupConfig(snapshot_entries=20, keep_entries=2)
@@ -71,7 +71,7 @@ async def test_proposals_overtaken_by_a_snapshot_fail_as_dropped_or_unknown(
 
 
 async def test_a_change_completed_by_another_leader_has_an_unknown_outcome(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=5, members=(1, 2, 3)) as cluster:
         with trio.fail_after(200):

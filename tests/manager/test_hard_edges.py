@@ -13,6 +13,7 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.clocks import jump
 from trioraft import MemoryNetwork, MemoryStorage, MemoryTransport, MultiRaftConfig, open_manager
 from trioraft._types import EntryId, GroupKey
 from trioraft.core import AppendEntries, AppendEntriesReply, Campaign
@@ -55,7 +56,7 @@ async def leader_and_other(cluster: Cluster) -> tuple[SimNode, SimNode]:
 
 
 async def test_callers_get_an_error_when_a_step_fails_midway(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
@@ -72,7 +73,7 @@ async def test_callers_get_an_error_when_a_step_fails_midway(
 
 
 async def test_a_failed_write_fails_its_callers_once_with_the_entry_index(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
@@ -91,7 +92,7 @@ async def test_a_failed_write_fails_its_callers_once_with_the_entry_index(
 
 
 async def test_waiting_for_a_leader_ends_when_the_group_stops_without_one(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster, trio.open_nursery() as nursery:
         with trio.fail_after(60):
@@ -137,7 +138,7 @@ class Particular(Journal):
 
 
 async def test_unusual_declared_errors_are_relayed_from_another_node(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Particular) as cluster:
         with trio.fail_after(60):
@@ -236,7 +237,7 @@ async def test_MG_12_a_group_that_gets_no_thread_stops_alone(
 
 
 async def test_a_failed_store_id_write_is_retried(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     failures = 0
 
@@ -260,7 +261,7 @@ async def test_a_failed_store_id_write_is_retried(
 
 
 async def test_a_full_disk_at_first_contact_only_delays_it(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery)
@@ -278,7 +279,7 @@ async def test_a_full_disk_at_first_contact_only_delays_it(
 
 @pytest.mark.parametrize("seeds", [range(2), *slow(range(2, 8))], ids=str)
 async def test_a_reattached_follower_counts_toward_the_quorum(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
     seeds: range,
 ) -> None:
     """Its detach was still queued for the next node heartbeat when the leader's attach arrived."""
@@ -304,7 +305,7 @@ async def test_a_reattached_follower_counts_toward_the_quorum(
 
 
 async def test_a_leader_that_stood_still_for_too_long_steps_down_aloud(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """After the pause, the leader first receives a stale response. Unless it notifies its
     followers, they keep relying on its node heartbeat and never elect a new leader.
@@ -318,7 +319,7 @@ async def test_a_leader_that_stood_still_for_too_long_steps_down_aloud(
             source = core.configuration.member(other.node_id)
             answer = AppendEntriesReply(source, core.me, core.term, core.log.last_index)
             leader.events.seen.clear()
-            autojump_clock.jump(1.5)
+            jump(1.5)
             leader.up.receiver.messages(other.node_id, [Envelope(key, answer)])
             assert not leader.group().is_leader
             await trio.sleep(2)
@@ -332,9 +333,7 @@ class ProviderError(Exception):
 
 
 @pytest.mark.parametrize("tasks", [0, 2])
-async def test_a_node_error_reaches_the_user_unwrapped(
-    autojump_clock: trio.testing.MockClock, tasks: int
-) -> None:
+async def test_a_node_error_reaches_the_user_unwrapped(virtual_time: None, tasks: int) -> None:
     def fail(*_: Any) -> None:
         raise ProviderError
 
@@ -353,7 +352,7 @@ async def test_a_node_error_reaches_the_user_unwrapped(
 
 
 async def test_add_group_during_shutdown_is_rejected(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     errors: list[Exception] = []
 
@@ -375,7 +374,7 @@ async def test_add_group_during_shutdown_is_rejected(
 
 
 async def test_a_cancelled_wait_for_an_index_leaves_nothing_behind(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
@@ -398,7 +397,7 @@ def test_MG_11_lines_of_unknown_groups_are_not_remembered(count: int) -> None:
 
 
 async def test_no_caller_hangs_under_random_stops_and_crashes(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """Nodes stop, crash and restart while callers propose, and no caller hangs."""
     rng = random.Random(3)
@@ -429,7 +428,7 @@ async def test_no_caller_hangs_under_random_stops_and_crashes(
 
 
 async def test_a_storage_in_use_is_rejected_and_its_node_continues(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     storage, network = MemoryStorage(), MemoryNetwork()
     with trio.fail_after(60):
@@ -447,7 +446,7 @@ async def test_a_storage_in_use_is_rejected_and_its_node_continues(
 
 
 @pytest.mark.parametrize("cluster_id", ["", "x" * 200, "é" * 100, "a\nb", 5, None])
-async def test_an_invalid_cluster_id_is_rejected(cluster_id: Any) -> None:
+async def test_an_invalid_cluster_id_is_rejected(virtual_time: None, cluster_id: Any) -> None:
     with trio.fail_after(30), pytest.raises(trioraft.ConfigError, match="cluster id"):
         async with open_manager(
             node_id=1,
@@ -477,7 +476,7 @@ async def test_an_invalid_cluster_id_is_rejected(cluster_id: Any) -> None:
     ],
 )
 async def test_invalid_add_group_arguments_are_rejected_before_any_write(
-    arguments: dict[str, Any], text: str
+    virtual_time: None, arguments: dict[str, Any], text: str
 ) -> None:
     storage = MemoryStorage()
     with trio.fail_after(30):
@@ -507,7 +506,7 @@ class SloppyJournal(Journal):
 
 
 async def test_a_rejection_is_not_mistaken_for_a_declared_error(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Carefree) as cluster:
         with trio.fail_after(60):
@@ -519,7 +518,7 @@ async def test_a_rejection_is_not_mistaken_for_a_declared_error(
 
 @pytest.mark.parametrize("command", ["text", bytearray(b"x"), None])
 async def test_a_codec_that_returns_no_bytes_fails_only_that_proposal(
-    autojump_clock: trio.testing.MockClock, command: Any
+    virtual_time: None, command: Any
 ) -> None:
     async with running_cluster(machine=SloppyJournal) as cluster:
         with trio.fail_after(60):

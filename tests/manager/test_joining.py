@@ -21,7 +21,7 @@ async def restart(cluster: Cluster, node: SimNode) -> None:
 
 
 async def test_a_node_joins_through_a_change_requested_on_a_follower(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         with trio.fail_after(120):
@@ -43,7 +43,7 @@ async def test_a_node_joins_through_a_change_requested_on_a_follower(
 
 
 async def test_a_node_joins_leaves_and_rejoins_across_restarts(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         with trio.fail_after(300):
@@ -71,7 +71,7 @@ async def test_a_node_joins_leaves_and_rejoins_across_restarts(
 
 
 async def test_add_group_requires_either_members_or_join(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         with trio.fail_after(60):
@@ -88,7 +88,7 @@ async def test_add_group_requires_either_members_or_join(
 
 
 async def test_a_joined_group_cannot_be_reopened_as_bootstrapped(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         with trio.fail_after(60):
@@ -106,7 +106,7 @@ async def test_a_joined_group_cannot_be_reopened_as_bootstrapped(
 
 
 async def test_a_joined_replica_that_is_never_added_stays_passive(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}, machine=Shelf) as cluster:
         with trio.fail_after(300):
@@ -150,7 +150,7 @@ def damage(node: SimNode, command: bytes) -> None:
 
 
 async def test_a_corrupt_replica_is_replaced_by_a_new_one_on_the_same_node(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=2, lazy=True) as cluster:
         with trio.fail_after(300):
@@ -182,7 +182,7 @@ async def test_a_corrupt_replica_is_replaced_by_a_new_one_on_the_same_node(
 
 
 async def test_a_corrupt_replica_removed_without_its_number_cannot_rejoin(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(lazy=True) as cluster:
         with trio.fail_after(300):

@@ -45,7 +45,7 @@ async def write_groups(disk: SimulatedDisk, *group_ids: int) -> None:
 
 
 async def test_startup_creates_no_state_machine_and_opens_no_group(
-    autojump_clock: trio.testing.MockClock, seed: int
+    virtual_time: None, seed: int
 ) -> None:
     disk, built = SimulatedDisk(random.Random(seed)), []
 
@@ -68,7 +68,7 @@ async def test_startup_creates_no_state_machine_and_opens_no_group(
             assert list(manager.groups) == [8]
 
 
-async def test_a_message_opens_its_group(autojump_clock: trio.testing.MockClock, seed: int) -> None:
+async def test_a_message_opens_its_group(virtual_time: None, seed: int) -> None:
     with trio.fail_after(120):
         async with running_cluster(seed=seed, groups=3, lazy=True) as cluster:
             for group_id in cluster.group_ids:
@@ -87,7 +87,7 @@ async def test_a_message_opens_its_group(autojump_clock: trio.testing.MockClock,
 
 
 async def test_a_restarted_follower_opens_its_group_when_the_leader_has_entries(
-    autojump_clock: trio.testing.MockClock, seed: int
+    virtual_time: None, seed: int
 ) -> None:
     with trio.fail_after(120):
         async with running_cluster(seed=seed, groups=2, lazy=True) as cluster:
@@ -104,7 +104,7 @@ async def test_a_restarted_follower_opens_its_group_when_the_leader_has_entries(
 
 
 async def test_groups_named_in_a_node_heartbeat_are_opened_in_small_batches(
-    autojump_clock: trio.testing.MockClock, seed: int, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("trioraft.manager._hosting.PORTION_SECONDS", 0.0)
     portions = []
@@ -135,9 +135,7 @@ async def test_groups_named_in_a_node_heartbeat_are_opened_in_small_batches(
                 await cluster.settle(group_id)
 
 
-async def test_a_stopping_node_starts_no_group(
-    autojump_clock: trio.testing.MockClock, seed: int
-) -> None:
+async def test_a_stopping_node_starts_no_group(virtual_time: None, seed: int) -> None:
     with trio.fail_after(120):
         async with running_cluster(seed=seed, groups=3, lazy=True) as cluster:
             for group_id in cluster.group_ids:
@@ -153,9 +151,7 @@ async def test_a_stopping_node_starts_no_group(
                 assert sorted(node.machines) == [1]
 
 
-async def test_without_a_factory_a_group_requires_add_group(
-    autojump_clock: trio.testing.MockClock, seed: int
-) -> None:
+async def test_without_a_factory_a_group_requires_add_group(virtual_time: None, seed: int) -> None:
     disk = SimulatedDisk(random.Random(seed))
     with trio.fail_after(60):
         await write_groups(disk, 7)
@@ -170,9 +166,7 @@ async def test_without_a_factory_a_group_requires_add_group(
             await manager.add_group(8, Journal(), members={1})
 
 
-async def test_a_failing_factory_affects_only_its_group(
-    autojump_clock: trio.testing.MockClock, seed: int
-) -> None:
+async def test_a_failing_factory_affects_only_its_group(virtual_time: None, seed: int) -> None:
     disk = SimulatedDisk(random.Random(seed))
 
     def factory(group_id: int) -> StateMachine:
@@ -192,7 +186,7 @@ async def test_a_failing_factory_affects_only_its_group(
 
 
 async def test_a_group_that_fails_to_open_is_not_retried_on_each_message(
-    autojump_clock: trio.testing.MockClock, seed: int
+    virtual_time: None, seed: int
 ) -> None:
     with trio.fail_after(120):
         async with running_cluster(seed=seed, lazy=True) as cluster:
@@ -216,7 +210,7 @@ async def test_a_group_that_fails_to_open_is_not_retried_on_each_message(
 
 
 async def test_add_group_without_a_state_machine_returns_the_open_group(
-    autojump_clock: trio.testing.MockClock, seed: int
+    virtual_time: None, seed: int
 ) -> None:
     disk = SimulatedDisk(random.Random(seed))
     with trio.fail_after(60):
@@ -237,9 +231,7 @@ async def test_add_group_without_a_state_machine_returns_the_open_group(
                 await group.propose("x" * 101)
 
 
-async def test_an_unopened_group_can_be_removed_permanently(
-    autojump_clock: trio.testing.MockClock, seed: int
-) -> None:
+async def test_an_unopened_group_can_be_removed_permanently(virtual_time: None, seed: int) -> None:
     disk = SimulatedDisk(random.Random(seed))
     with trio.fail_after(60):
         await write_groups(disk, 7, 8)

@@ -10,6 +10,7 @@ import pytest
 import trio
 import trio.testing
 
+from tests.clocks import jump
 from trioraft import GroupConfig, RaftError
 
 from .cluster import Cluster, SimNode, propose_until_done, running_cluster
@@ -27,7 +28,7 @@ async def leader_and_other(cluster: Cluster) -> tuple[SimNode, SimNode]:
 
 
 async def test_a_lease_saves_the_round_trip_until_it_expires(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Shelf, group_config=LEASES) as cluster:
         with trio.fail_after(60):
@@ -47,7 +48,7 @@ async def test_a_lease_saves_the_round_trip_until_it_expires(
             )
 
 
-async def test_a_leader_whose_clock_misses_suspension_uses_no_lease(autojump_clock, monkeypatch):
+async def test_a_leader_whose_clock_misses_suspension_uses_no_lease(virtual_time, monkeypatch):
     monkeypatch.setattr("trioraft.group._requests.SUSPENSION_CLOCK", None)
     async with running_cluster(machine=Shelf, group_config=LEASES) as cluster:
         with trio.fail_after(60):
@@ -60,7 +61,7 @@ async def test_a_leader_whose_clock_misses_suspension_uses_no_lease(autojump_clo
 
 @pytest.mark.parametrize(("percent", "holds"), [(10, True), (50, False)])
 async def test_lease_drift_percent_is_how_much_earlier_a_lease_ends(
-    autojump_clock: trio.testing.MockClock, percent: int, holds: bool
+    virtual_time: None, percent: int, holds: bool
 ) -> None:
     config = GroupConfig(lease_reads=True, lease_drift_percent=percent)
     async with running_cluster(machine=Shelf, group_config=config) as cluster:
@@ -76,18 +77,18 @@ async def test_lease_drift_percent_is_how_much_earlier_a_lease_ends(
 class Stopping(Shelf):
     """Simulates a pause of the whole process during a query."""
 
-    clock: trio.testing.MockClock | None = None
+    pauses = False
 
     def query(self, query: Any) -> Any:
         answer = super().query(query)
-        if self.clock is not None:
-            self.clock.jump(5.0)
-            self.clock = None
+        if self.pauses:
+            jump(5.0)
+            self.pauses = False
         return answer
 
 
 async def test_a_lease_that_expires_during_a_process_pause_is_not_used(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Stopping, group_config=LEASES) as cluster:
         with trio.fail_after(60):
@@ -96,7 +97,7 @@ async def test_a_lease_that_expires_during_a_process_pause_is_not_used(
             assert isinstance(machine, Stopping)
             assert await group.read("count", level="lease") == 1
             lease, rounds = group._core.lease_until, group._core.rounds
-            machine.clock = autojump_clock
+            machine.pauses = True
             assert await propose_until_done(lambda: group.read("count", level="lease")) == 1
             assert group._host.now() > lease
             assert group._core.rounds > rounds or not group.is_leader, (
@@ -104,7 +105,7 @@ async def test_a_lease_that_expires_during_a_process_pause_is_not_used(
             )
 
 
-async def test_a_lease_ends_with_a_transfer(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_lease_ends_with_a_transfer(virtual_time: None) -> None:
     async with running_cluster(machine=Shelf, group_config=LEASES) as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)
@@ -122,9 +123,7 @@ async def test_a_lease_ends_with_a_transfer(autojump_clock: trio.testing.MockClo
 
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in (0, 2, 3))])
-async def test_no_lease_answers_with_what_is_past(
-    autojump_clock: trio.testing.MockClock, seed: int
-) -> None:
+async def test_no_lease_answers_with_what_is_past(virtual_time: None, seed: int) -> None:
     """Under repeated partitions, a read sees every write that was acknowledged before it began."""
     rng = random.Random(seed)
     async with running_cluster(machine=Shelf, group_config=LEASES, seed=seed) as cluster:

@@ -68,7 +68,7 @@ async def wait_for_all_leaders(cluster: Cluster) -> None:
 
 @pytest.mark.slow
 async def test_MG_14_a_dead_node_wakes_all_its_groups_without_a_cascade(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All groups that the dead node led wake up simultaneously on the two surviving nodes."""
     held: set[int] = set()
@@ -125,7 +125,7 @@ async def test_MG_14_a_dead_node_wakes_all_its_groups_without_a_cascade(
 
 
 async def test_votes_of_many_groups_share_frames_and_syncs(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # On a loaded host, the time limit would end a batch after a few steps.
     monkeypatch.setattr(_turn, "ROUND_SECONDS", math.inf)
@@ -150,7 +150,7 @@ async def test_votes_of_many_groups_share_frames_and_syncs(
 
 
 async def test_MG_2_only_the_stale_group_in_a_batch_gets_a_higher_term_in_response(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     said: list[tuple[NodeId, Envelope]] = []
     send_vote = MemoryTransport.send_vote
@@ -198,7 +198,7 @@ async def test_MG_2_only_the_stale_group_in_a_batch_gets_a_higher_term_in_respon
 
 @pytest.mark.parametrize("seed", [0, *slow(1, 2, 3)])
 async def test_P5_after_faults_every_group_has_a_leader_within_ten_timeouts(
-    autojump_clock: trio.testing.MockClock, seed: int
+    virtual_time: None, seed: int
 ) -> None:
     """Inject one- and two-way partitions, crashes and packet loss, then reconnect a majority."""
     rng = random.Random(seed)
@@ -249,7 +249,7 @@ class Loop(trio.abc.Instrument):
 
 @pytest.mark.parametrize("in_order", [False, True])
 async def test_many_groups_are_opened_in_few_passes_of_the_event_loop(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, in_order: bool
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch, in_order: bool
 ) -> None:
     """Passes matter because each takes milliseconds while thousands of groups hold elections."""
     loop, count = Loop(), 640
@@ -300,7 +300,7 @@ async def test_many_groups_are_opened_in_few_passes_of_the_event_loop(
             trio.lowlevel.remove_instrument(loop)
 
 
-async def test_idle_groups_have_no_tasks(autojump_clock: trio.testing.MockClock) -> None:
+async def test_idle_groups_have_no_tasks(virtual_time: None) -> None:
     async with running_cluster(groups=100) as cluster:
         with trio.fail_after(600):
             await wait_for_all_leaders(cluster)
@@ -313,7 +313,7 @@ async def test_idle_groups_have_no_tasks(autojump_clock: trio.testing.MockClock)
 
 
 @pytest.mark.slow
-async def test_an_idle_group_holds_few_objects(autojump_clock: trio.testing.MockClock) -> None:
+async def test_an_idle_group_holds_few_objects(virtual_time: None) -> None:
     """The garbage collector blocks the event loop while it traverses these objects."""
 
     async def count(groups: int) -> int:
@@ -330,7 +330,7 @@ async def test_an_idle_group_holds_few_objects(autojump_clock: trio.testing.Mock
 
 
 async def test_a_new_group_leaves_no_sync_point_as_cyclic_garbage(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """The guide recommends `gc.freeze`, which would retain uncollected sync points forever."""
 
@@ -348,7 +348,7 @@ async def test_a_new_group_leaves_no_sync_point_as_cyclic_garbage(
 
 
 async def test_a_leader_steps_down_immediately_when_unresponsive_members_campaign(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The group is on the fast path before and after that step, but a deadline has passed."""
     async with running_cluster(groups=1) as cluster:

@@ -45,7 +45,7 @@ async def applied(node: SimNode, commands: list[Any]) -> None:
 
 
 async def test_a_new_node_catches_up_and_then_votes(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         with trio.fail_after(120):
@@ -70,7 +70,7 @@ async def test_a_new_node_catches_up_and_then_votes(
 
 
 async def test_a_learner_gets_the_log_and_forwards_requests(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         with trio.fail_after(120):
@@ -88,7 +88,7 @@ async def test_a_learner_gets_the_log_and_forwards_requests(
             assert learner.configuration_index == index
 
 
-async def test_a_dead_node_is_replaced(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_dead_node_is_replaced(virtual_time: None) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader()
@@ -108,7 +108,7 @@ async def test_a_dead_node_is_replaced(autojump_clock: trio.testing.MockClock) -
 
 
 async def test_MB_11_an_unreachable_node_stays_a_learner(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """Its vote is never required, so the group continues with the existing voters."""
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
@@ -128,7 +128,7 @@ async def test_MB_11_an_unreachable_node_stays_a_learner(
 
 
 async def test_a_forwarded_change_reports_the_node_that_it_waits_for(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         leader = await cluster.leader()
@@ -138,7 +138,7 @@ async def test_a_forwarded_change_reports_the_node_that_it_waits_for(
 
 
 async def test_promotion_lag_max_is_how_far_behind_a_learner_may_vote(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(
         nodes=4, members={1, 2, 3}, group_config=GroupConfig(promotion_lag_max=5)
@@ -161,7 +161,7 @@ async def test_promotion_lag_max_is_how_far_behind_a_learner_may_vote(
 
 
 async def test_a_removed_node_goes_quiet_and_may_be_added_again(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
@@ -182,7 +182,7 @@ async def test_a_removed_node_goes_quiet_and_may_be_added_again(
 
 
 async def test_a_removed_replica_rejoins_empty(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
@@ -208,7 +208,7 @@ async def test_a_removed_replica_rejoins_empty(
 
 
 async def test_MB_4_a_leader_that_removes_itself_hands_over_without_a_timeout(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
@@ -229,7 +229,7 @@ async def test_MB_4_a_leader_that_removes_itself_hands_over_without_a_timeout(
 
 
 async def test_no_caller_hangs_on_a_leader_that_removes_itself(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """Others may commit its entries that follow the change, but it never learns their outcome."""
     async with running_cluster() as cluster:
@@ -259,7 +259,7 @@ async def test_no_caller_hangs_on_a_leader_that_removes_itself(
 
 
 async def test_no_caller_hangs_on_a_removed_replica(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
@@ -273,7 +273,7 @@ async def test_no_caller_hangs_on_a_removed_replica(
 
 
 async def test_MB_8_a_node_that_missed_its_removal_is_notified_and_causes_no_election(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(300):
@@ -290,7 +290,7 @@ async def test_MB_8_a_node_that_missed_its_removal_is_notified_and_causes_no_ele
 
 
 async def test_several_voters_at_once_go_through_a_joint_configuration(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=6, members={1, 2, 3}) as cluster:
         with trio.fail_after(120):
@@ -311,7 +311,7 @@ async def test_several_voters_at_once_go_through_a_joint_configuration(
 
 
 async def test_a_joint_configuration_is_left_by_the_next_leader(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=5, members={1, 2, 3}) as cluster:
         with trio.fail_after(120):
@@ -345,9 +345,7 @@ async def test_a_joint_configuration_is_left_by_the_next_leader(
 
 
 class TestRefusals:
-    async def test_MB_12_and_MB_3_a_rejected_change_has_no_effect(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_MB_12_and_MB_3_a_rejected_change_has_no_effect(self, virtual_time: None) -> None:
         async with running_cluster() as cluster:
             with trio.fail_after(120):
                 leader = await cluster.leader()
@@ -383,7 +381,7 @@ class TestRefusals:
                 )
 
     async def test_requesting_the_current_configuration_is_a_no_op(
-        self, autojump_clock: trio.testing.MockClock
+        self, virtual_time: None
     ) -> None:
         async with running_cluster() as cluster:
             with trio.fail_after(120):
@@ -392,9 +390,7 @@ class TestRefusals:
                 assert await change(leader.group(), {1, 2, 3}, expect=last[0]) == last[0] == 0
                 assert leader.group().status().last_index == last[1]
 
-    async def test_MB_3_one_of_two_concurrent_changes_is_rejected(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_MB_3_one_of_two_concurrent_changes_is_rejected(self, virtual_time: None) -> None:
         async with running_cluster() as cluster:
             with trio.fail_after(120):
                 leader = await cluster.leader()
@@ -416,7 +412,7 @@ class TestRefusals:
                 )
 
     async def test_a_change_at_a_leader_that_is_cut_off_has_an_unknown_outcome(
-        self, autojump_clock: trio.testing.MockClock
+        self, virtual_time: None
     ) -> None:
         async with running_cluster() as cluster:
             with trio.fail_after(120):

@@ -157,7 +157,7 @@ async def town_of(*members: int, addresses: dict[int, str] | None = None) -> Asy
 
 @pytest.mark.slow
 async def test_five_nodes_move_under_load_with_one_rolling_restart_two_of_them_swapped(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """Follows the guide: only `addresses` changes, and `set_address` is never called."""
     old, new = at(1, 2, 3, 4, 5), at(11, 3, 2, 14, 15)
@@ -191,7 +191,7 @@ async def test_five_nodes_move_under_load_with_one_rolling_restart_two_of_them_s
 
 
 async def test_nodes_that_all_moved_while_they_were_down_find_each_other(
-    autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
+    virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Every persisted address now belongs to another node."""
     old, new = at(1, 2, 3), at(2, 3, 1)
@@ -207,7 +207,7 @@ async def test_nodes_that_all_moved_while_they_were_down_find_each_other(
 
 
 async def test_two_nodes_swap_their_addresses_by_calls(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """Time passes between the two `set_address` calls."""
     old, new = at(1, 2, 3), at(1, 3, 2)
@@ -255,7 +255,7 @@ async def test_two_nodes_swap_their_addresses_on_real_sockets(tmp_path: Path) ->
 
 
 async def test_set_address_overrides_an_unchanged_configuration(
-    autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
+    virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A wrong address causes a warning, but the nodes still connect."""
     old, wrong = at(1, 2, 3), "127.0.0.99:5001"
@@ -273,7 +273,7 @@ async def test_set_address_overrides_an_unchanged_configuration(
 
 
 async def test_a_moved_node_overrides_addresses_set_while_it_was_down(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     old, new = at(1, 2, 3), at(1, 2, 4)
     async with town_of(addresses=old) as town:
@@ -281,13 +281,14 @@ async def test_a_moved_node_overrides_addresses_set_while_it_was_down(
         await town.stop(3)
         for host in range(20, 30):
             await town.up[1].set_address(3, f"127.0.0.{host}:5001")
+        await trio.sleep(1)  # announcements are ordered by the wall clock
         await town.start(3, addresses=new)
         await town.all_know(new)
         await town.all_hear_each_other()
 
 
 async def test_a_loopback_address_is_not_announced_to_remote_peers(
-    autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
+    virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     addresses = {1: "127.0.0.1:5001", 2: "10.0.0.2:5001"}
     async with town_of(addresses=addresses) as town:
@@ -301,7 +302,7 @@ async def test_a_loopback_address_is_not_announced_to_remote_peers(
 
 
 async def test_a_member_that_is_lost_is_replaced_at_its_address(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """The membership change carries the new member's address."""
     old, new = at(1, 2, 3), at(1, 2, 0, 3)
@@ -320,7 +321,7 @@ async def test_a_member_that_is_lost_is_replaced_at_its_address(
 
 
 async def test_a_new_member_is_accepted_while_its_address_is_still_propagating(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """A follower sets the address and requests the change at once, before the leader has it."""
     old, new = at(1, 2, 3), at(1, 2, 3, 4)
@@ -335,7 +336,7 @@ async def test_a_new_member_is_accepted_while_its_address_is_still_propagating(
 
 
 async def test_a_leader_accepts_the_announcement_of_a_member_with_no_known_address(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The former leader died before it could announce the address of the member that it added."""
     everywhere = at(1, 2, 3, 4)
@@ -359,7 +360,7 @@ async def test_a_leader_accepts_the_announcement_of_a_member_with_no_known_addre
 
 
 async def test_a_dead_node_in_no_group_is_rarely_dialled(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     old = at(1, 2, 3)
     async with town_of(*old, addresses=old) as town:
@@ -378,7 +379,7 @@ async def test_a_dead_node_in_no_group_is_rarely_dialled(
 
 
 async def test_a_group_dials_a_new_member_at_once(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node was down for a long time, and cannot dial its peers to announce its return."""
     monkeypatch.setattr(_peer, "_UNNEEDED_PEER_SECONDS", math.inf)
@@ -396,7 +397,7 @@ async def test_a_group_dials_a_new_member_at_once(
 
 
 async def test_a_node_that_is_gone_and_in_no_group_yields_its_address(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     old, new = at(1, 2, 3), at(1, 2, 0, 3)
     async with town_of(*old, addresses=old) as town:
@@ -414,7 +415,7 @@ async def test_a_node_that_is_gone_and_in_no_group_yields_its_address(
 
 
 async def test_a_forgotten_node_is_dialled_no_more_by_any_node(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     old, rest = at(1, 2, 3), at(1, 2)
     async with town_of(*old, addresses=old) as town:
@@ -438,7 +439,7 @@ async def test_a_forgotten_node_is_dialled_no_more_by_any_node(
 
 @pytest.mark.parametrize("disk", ["old", "new"])
 async def test_a_forgotten_node_that_comes_back_is_known_again(
-    autojump_clock: trio.testing.MockClock, disk: str
+    virtual_time: None, disk: str
 ) -> None:
     old = at(1, 2, 3)
     async with town_of(addresses=old) as town:
@@ -456,7 +457,7 @@ async def test_a_forgotten_node_that_comes_back_is_known_again(
 
 
 async def test_heartbeats_adopt_the_interval_of_a_forgotten_node_that_returns(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     old = at(1, 2, 3)
     async with town_of() as town:
@@ -474,7 +475,7 @@ async def test_heartbeats_adopt_the_interval_of_a_forgotten_node_that_returns(
 
 
 async def test_a_member_that_is_forgotten_elsewhere_by_mistake_stays(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """Node 4 hosts no group, so it cannot know that node 3 is a member of one."""
     everywhere = at(1, 2, 3, 4)
@@ -489,7 +490,7 @@ async def test_a_member_that_is_forgotten_elsewhere_by_mistake_stays(
 
 
 async def test_a_forgotten_node_that_is_still_configured_is_a_warning(
-    autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
+    virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     old = at(1, 2, 3)
     async with town_of(addresses=old) as town:
@@ -503,9 +504,7 @@ async def test_a_forgotten_node_that_is_still_configured_is_a_warning(
 
 
 @pytest.mark.parametrize("node_id", [1, 9, "2", None])
-async def test_only_a_peer_can_be_forgotten(
-    autojump_clock: trio.testing.MockClock, node_id: int
-) -> None:
+async def test_only_a_peer_can_be_forgotten(virtual_time: None, node_id: int) -> None:
     async with town_of(addresses=at(1, 2)) as town:
         with pytest.raises(trioraft.ConfigError, match="not a peer"):
             await town.up[1].forget_node(node_id)
@@ -542,7 +541,7 @@ async def test_invalid_addresses_are_rejected_at_startup(
 
 
 async def test_change_membership_rejects_an_address_for_a_non_member(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(30):

@@ -89,14 +89,12 @@ def check(cluster: Cluster, group_id: int, applied: list[Any], acknowledged: lis
 
 
 @pytest.mark.parametrize("seed", [0, 1, *slow(*range(2, SEEDS))])
-async def test_ST_20_acknowledged_writes_survive_power_cuts(
-    seed: int, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_ST_20_acknowledged_writes_survive_power_cuts(seed: int, virtual_time: None) -> None:
     assert await run_power_cuts(seed) > 0
 
 
 async def test_acknowledging_before_the_sync_is_detected(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Inject a bug that reports writes as durable on submission. The test above must detect it."""
     plant_early_completion(monkeypatch)

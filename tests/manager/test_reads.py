@@ -53,7 +53,7 @@ async def leader_and_other(cluster: Cluster) -> tuple[SimNode, SimNode]:
 @pytest.mark.parametrize("machine", [Shelf, BlockingShelf])
 @pytest.mark.parametrize("level", ["linearizable", "follower"])
 async def test_a_read_anywhere_sees_what_was_acknowledged_before(
-    thread_clock: trio.testing.MockClock, level: ReadLevel, machine: type[Journal]
+    virtual_time: None, level: ReadLevel, machine: type[Journal]
 ) -> None:
     async with running_cluster(machine=machine) as cluster:
         with trio.fail_after(60):
@@ -67,7 +67,7 @@ async def test_a_read_anywhere_sees_what_was_acknowledged_before(
 
 
 async def test_a_stale_read_returns_its_applied_index(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(60):
@@ -85,7 +85,7 @@ async def test_a_stale_read_returns_its_applied_index(
 
 
 async def test_RD_1_an_isolated_leader_serves_no_reads(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(60):
@@ -103,7 +103,7 @@ async def test_RD_1_an_isolated_leader_serves_no_reads(
             assert await other.group().read("count") == 2
 
 
-async def test_many_readers_share_a_round(autojump_clock: trio.testing.MockClock) -> None:
+async def test_many_readers_share_a_round(virtual_time: None) -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)
@@ -123,7 +123,7 @@ async def test_many_readers_share_a_round(autojump_clock: trio.testing.MockClock
 
 
 async def test_query_results_and_errors_are_relayed_from_another_node(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(60):
@@ -148,7 +148,7 @@ async def test_query_results_and_errors_are_relayed_from_another_node(
 
 
 async def test_an_unknown_or_disabled_read_level_is_rejected(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=1, machine=Shelf) as cluster:
         with trio.fail_after(60):
@@ -160,7 +160,7 @@ async def test_an_unknown_or_disabled_read_level_is_rejected(
 
 
 async def test_read_barrier_makes_direct_reads_current(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
@@ -186,9 +186,7 @@ class Held(Shelf):
 
 
 @pytest.mark.parametrize("at", ["leader", "follower"])
-async def test_RD_5_a_read_waits_for_the_state_machine(
-    thread_clock: trio.testing.MockClock, at: str
-) -> None:
+async def test_RD_5_a_read_waits_for_the_state_machine(virtual_time: None, at: str) -> None:
     async with running_cluster(machine=Held) as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)
@@ -222,7 +220,7 @@ async def test_RD_5_a_read_waits_for_the_state_machine(
 
 @pytest.mark.parametrize("is_barrier", [False, True])
 async def test_RD_5_a_read_waits_on_a_follower_whose_disk_is_behind(
-    autojump_clock: trio.testing.MockClock, is_barrier: bool
+    virtual_time: None, is_barrier: bool
 ) -> None:
     """The follower learns the commit index long before the entries are durable locally, and applies
     them only then.
@@ -255,7 +253,7 @@ async def test_RD_5_a_read_waits_on_a_follower_whose_disk_is_behind(
 
 
 async def test_reads_during_a_transfer_succeed_or_can_be_retried(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(60):
@@ -276,7 +274,7 @@ async def test_reads_during_a_transfer_succeed_or_can_be_retried(
 
 
 async def test_cancelled_reads_and_waits_leave_nothing_behind(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(60):
@@ -300,7 +298,7 @@ async def test_cancelled_reads_and_waits_leave_nothing_behind(
 
 
 async def test_pending_reads_fail_when_the_group_stops(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(60):

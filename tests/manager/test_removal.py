@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import threading
 from typing import Any
 
 import pytest
@@ -11,6 +10,7 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.clocks import Gate
 from trioraft import ApplyContext
 from trioraft.storage import DiskCall, SimulatedDisk
 
@@ -25,18 +25,16 @@ class Held(Journal):
 
     def __init__(self) -> None:
         super().__init__()
-        self.is_reached = trio.Event()
-        self.may_go = threading.Event()
+        self.may_go = Gate()
 
     def apply(self, command: Any, context: ApplyContext) -> Any:
         if command == "slow":
-            trio.from_thread.run_sync(self.is_reached.set)
-            self.may_go.wait(30)
+            self.may_go.wait()
         return super().apply(command, context)
 
 
 async def test_a_group_cannot_be_opened_while_its_removal_waits_for_a_hung_apply(
-    thread_clock: trio.testing.MockClock, seed: int
+    virtual_time: None, seed: int
 ) -> None:
     disk, machine = SimulatedDisk(random.Random(seed)), Held()
     removed: list[int] = []
@@ -56,7 +54,7 @@ async def test_a_group_cannot_be_opened_while_its_removal_waits_for_a_hung_apply
             try:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(propose)
-                    await machine.is_reached.wait()
+                    await machine.may_go.reached.wait()
                     nursery.start_soon(remove, 1)
                     await trio.testing.wait_all_tasks_blocked()
                     nursery.start_soon(remove, 2)
@@ -83,7 +81,7 @@ async def test_a_group_cannot_be_opened_while_its_removal_waits_for_a_hung_apply
 
 
 async def test_a_cancelled_removal_is_finished_by_the_next_call(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async def write_slowly(call: DiskCall) -> None:
         if call.verb == "sync":
@@ -110,7 +108,7 @@ async def test_a_cancelled_removal_is_finished_by_the_next_call(
 
 @pytest.mark.parametrize("pause", [0, 1])
 async def test_a_group_stopped_by_a_cancelled_removal_is_not_returned_as_running(
-    autojump_clock: trio.testing.MockClock, pause: float
+    virtual_time: None, pause: float
 ) -> None:
     async with node(
         SimulatedDisk(random.Random(1)), machine_factory=lambda group_id: Journal()
@@ -130,7 +128,7 @@ async def test_a_group_stopped_by_a_cancelled_removal_is_not_returned_as_running
 
 
 async def test_remove_group_accepts_a_replica_number_only_for_a_corrupt_replica(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """An intact replica knows its own number, so a caller who passes one has the wrong node or
     group.

@@ -51,7 +51,7 @@ async def write_one(disk: SimulatedDisk) -> None:
     ],
 )
 async def test_other_members_or_another_incarnation_are_rejected_without_data_loss(
-    autojump_clock: trio.testing.MockClock, seed: int, arguments: dict[str, Any], text: str
+    virtual_time: None, seed: int, arguments: dict[str, Any], text: str
 ) -> None:
     disk = SimulatedDisk(random.Random(seed))
     with trio.fail_after(60):
@@ -68,7 +68,7 @@ async def test_other_members_or_another_incarnation_are_rejected_without_data_lo
 
 @pytest.mark.parametrize("other", [{"node_id": 2}, {"cluster_id": "another"}])
 async def test_the_directory_of_another_node_or_cluster_is_rejected_and_untouched(
-    autojump_clock: trio.testing.MockClock, other: dict[str, Any]
+    virtual_time: None, other: dict[str, Any]
 ) -> None:
     disk = SimulatedDisk(random.Random(1))
     with trio.fail_after(60):

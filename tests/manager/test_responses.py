@@ -86,7 +86,7 @@ async def test_repeated_losses_do_not_resend_a_response_forever() -> None:
     assert copies == _responses.SENDS_MAX
 
 
-async def test_expired_responses_free_their_bytes(autojump_clock: trio.testing.MockClock) -> None:
+async def test_expired_responses_free_their_bytes(virtual_time: None) -> None:
     link, size = Link(), Link.payload_bytes_max
     count = _responses.BYTES_MAX // size
     for _ in range(2):

@@ -38,7 +38,7 @@ async def ask(node, name, payload):
 
 
 @pytest.mark.parametrize("asked", [1, 2], ids=["leader", "follower"])
-async def test_another_client_cannot_read_use_or_close_a_session(autojump_clock, asked):
+async def test_another_client_cannot_read_use_or_close_a_session(virtual_time, asked):
     async with nodes(new=[1, 2, 3]) as cluster:
         await lead(cluster, 1)
         member, node = machine(cluster, 1), cluster.nodes[asked]
@@ -63,7 +63,7 @@ async def test_another_client_cannot_read_use_or_close_a_session(autojump_clock,
 
 
 @pytest.mark.parametrize("leader", [1, 3], ids=["new leader", "old leader"])
-async def test_a_session_from_before_the_upgrade_has_no_owner(autojump_clock, leader):
+async def test_a_session_from_before_the_upgrade_has_no_owner(virtual_time, leader):
     async with nodes(new=[1, 2], old=[3]) as cluster:
         await lead(cluster, leader)
         await machine(cluster, 2).note()

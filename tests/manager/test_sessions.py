@@ -37,7 +37,7 @@ async def open_session(node: SimNode) -> trioraft.Session:
 
 @pytest.mark.parametrize("command", ["x", "declared"])
 async def test_CL_1_a_retry_after_a_lost_reply_is_answered_from_the_cache(
-    autojump_clock: trio.testing.MockClock, command: str
+    virtual_time: None, command: str
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
@@ -69,7 +69,7 @@ async def test_CL_1_a_retry_after_a_lost_reply_is_answered_from_the_cache(
 
 
 async def test_CL_6_a_command_forwarded_again_is_applied_once(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(config=MultiRaftConfig(forward_timeout=0.2)) as cluster:
         with trio.fail_after(300):
@@ -114,7 +114,7 @@ async def test_CL_6_a_command_forwarded_again_is_applied_once(
 
 @pytest.mark.parametrize("at", ["leader", "follower"])
 async def test_a_cancelled_command_leaves_no_waiter_and_can_be_retried(
-    autojump_clock: trio.testing.MockClock, at: str
+    virtual_time: None, at: str
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
@@ -144,9 +144,7 @@ async def test_a_cancelled_command_leaves_no_waiter_and_can_be_retried(
 
 
 @pytest.mark.parametrize("at", ["leader", "follower"])
-async def test_an_evicted_session_has_expired(
-    autojump_clock: trio.testing.MockClock, at: str
-) -> None:
+async def test_an_evicted_session_has_expired(virtual_time: None, at: str) -> None:
     async with running_cluster(group_config=GroupConfig(sessions_max=1)) as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)
@@ -173,7 +171,7 @@ async def restart_all(cluster: Cluster) -> None:
 
 
 async def test_sessions_survive_a_snapshot_and_a_restart_of_all(
-    thread_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(
         group_config=GroupConfig(snapshot_entries=20, keep_entries=5)
@@ -212,7 +210,7 @@ async def test_sessions_survive_a_snapshot_and_a_restart_of_all(
 
 
 async def test_a_retry_returns_the_same_declared_error(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
@@ -231,7 +229,7 @@ class Storing(Journal):
 
 
 async def test_a_durable_state_machine_without_session_storage_rejects_sessions(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=1, machine=Storing) as cluster:
         with trio.fail_after(60):
@@ -269,7 +267,7 @@ class Ledger(Journal):
 
 
 async def test_a_durable_state_machine_with_session_storage_supports_sessions(
-    thread_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     disks: dict[int, dict[str, Any]] = {1: {}, 2: {}, 3: {}}
     async with running_cluster(machine_of=lambda node_id: Ledger(disks[node_id])) as cluster:
@@ -294,7 +292,7 @@ async def test_a_durable_state_machine_with_session_storage_supports_sessions(
 
 
 async def test_a_command_pending_when_the_group_stops_can_be_resumed_on_another_node(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):

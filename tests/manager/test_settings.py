@@ -67,7 +67,7 @@ class Clients:
     ids=lambda change: next(iter(change)),
 )
 async def test_a_rolling_restart_changes_a_setting_up_and_down_under_load(
-    autojump_clock: trio.testing.MockClock, low: dict[str, Any], high: dict[str, Any]
+    virtual_time: None, low: dict[str, Any], high: dict[str, Any]
 ) -> None:
     async with running_cluster(machine=Shelf, group_config=LEASES) as cluster:
         with trio.fail_after(300):
@@ -91,7 +91,7 @@ async def test_a_rolling_restart_changes_a_setting_up_and_down_under_load(
 
 
 async def test_a_differing_setting_is_logged_once_and_in_the_status_until_resolved(
-    autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
+    virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
@@ -144,7 +144,7 @@ async def lead(cluster: Cluster, node_id: int) -> None:
 
 @pytest.mark.parametrize("timeouts", [(5, 1, 1), (1, 5, 5), (5, 1, 5)])
 async def test_a_lease_is_as_long_as_a_majority_has_promised(
-    autojump_clock: trio.testing.MockClock, timeouts: tuple[float, ...]
+    virtual_time: None, timeouts: tuple[float, ...]
 ) -> None:
     async with running_cluster(machine=Shelf, group_config=LEASES) as cluster:
         with trio.fail_after(120):
@@ -157,7 +157,7 @@ async def test_a_lease_is_as_long_as_a_majority_has_promised(
 
 @pytest.mark.parametrize("changes", [{"election_timeout": 0.5}, {"lease_reads": False}], ids=str)
 async def test_a_restarted_node_honors_leases_granted_under_its_old_settings(
-    autojump_clock: trio.testing.MockClock, changes: dict[str, Any]
+    virtual_time: None, changes: dict[str, Any]
 ) -> None:
     config = MultiRaftConfig(election_timeout=5, heartbeat_interval=0.1)
     async with running_cluster(machine=Shelf, group_config=LEASES, config=config) as cluster:
@@ -187,7 +187,7 @@ async def test_a_restarted_node_honors_leases_granted_under_its_old_settings(
 
 
 async def test_a_command_above_the_limit_of_a_member_is_rejected_naming_that_member(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(group_config=GroupConfig(entry_bytes_max=MIB)) as cluster:
         with trio.fail_after(60):
@@ -210,7 +210,7 @@ async def test_a_command_above_the_limit_of_a_member_is_rejected_naming_that_mem
 
 
 async def test_members_with_lower_limits_still_replicate_existing_entries(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """A large entry is in the log before node 4 joins with lower limits. Node 4 then replicates it
     to node 5, whose limits are also lower.
@@ -238,7 +238,7 @@ async def test_members_with_lower_limits_still_replicate_existing_entries(
 
 @pytest.mark.parametrize("lazy", [False, True])
 async def test_a_limit_below_an_existing_entry_is_rejected_at_startup(
-    autojump_clock: trio.testing.MockClock, lazy: bool
+    virtual_time: None, lazy: bool
 ) -> None:
     async with running_cluster(nodes=1, lazy=lazy) as cluster:
         with trio.fail_after(60):

@@ -45,7 +45,7 @@ def down(*machines: Any) -> Iterator[None]:
 
 
 async def test_retrying_callers_do_not_overload_a_hung_group(
-    thread_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=1, machine=Database) as cluster:
         with trio.fail_after(120):
@@ -112,7 +112,7 @@ async def fall_behind(cluster: Cluster, leader: int, behind: int) -> None:
 
 @pytest.mark.parametrize("behind", [2, 3])
 async def test_a_stopping_node_transfers_leadership_to_a_replica_that_keeps_up(
-    thread_clock: trio.testing.MockClock, behind: int
+    virtual_time: None, behind: int
 ) -> None:
     async with running_cluster(machine=Database) as cluster:
         with trio.fail_after(120):
@@ -127,7 +127,7 @@ async def test_a_stopping_node_transfers_leadership_to_a_replica_that_keeps_up(
 
 
 async def test_leadership_is_not_moved_to_a_lagging_state_machine(
-    thread_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=2, machine=Database) as cluster:
         with trio.fail_after(120):
@@ -148,7 +148,7 @@ async def test_leadership_is_not_moved_to_a_lagging_state_machine(
 
 @pytest.mark.parametrize("asked", ["leader", "other"])
 async def test_a_leader_with_a_hung_state_machine_transfers_leadership(
-    thread_clock: trio.testing.MockClock, asked: str
+    virtual_time: None, asked: str
 ) -> None:
     async with running_cluster(machine=Database) as cluster:
         with trio.fail_after(120):
@@ -172,7 +172,7 @@ async def test_a_leader_with_a_hung_state_machine_transfers_leadership(
 
 
 async def test_a_leader_stays_if_no_other_state_machine_is_ahead(
-    thread_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Database) as cluster:
         with trio.fail_after(120):

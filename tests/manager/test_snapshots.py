@@ -1,6 +1,6 @@
 """Taking, sending, installing and restoring snapshots on whole nodes.
 
-Snapshots and restores run in threads, so these tests use `thread_clock`, which waits for them.
+Snapshots and restores run in threads, so these tests use `virtual_time`, which waits for them.
 """
 
 from __future__ import annotations
@@ -27,9 +27,7 @@ async def write(node: SimNode, count: int, name: str = "v", group_id: int = 1) -
         await propose_until_done(lambda n=n: node.group(group_id).propose(f"{name}{n}"))
 
 
-async def test_the_log_is_compacted_after_snapshots(
-    thread_clock: trio.testing.MockClock, seed: int
-) -> None:
+async def test_the_log_is_compacted_after_snapshots(virtual_time: None, seed: int) -> None:
     with trio.fail_after(300):
         async with running_cluster(seed=seed, group_config=SMALL) as cluster:
             leader = await cluster.leader()
@@ -43,7 +41,7 @@ async def test_the_log_is_compacted_after_snapshots(
 
 
 async def test_SN_15_a_follower_that_was_away_too_long_gets_a_snapshot_and_agrees(
-    thread_clock: trio.testing.MockClock, seed: int
+    virtual_time: None, seed: int
 ) -> None:
     with trio.fail_after(300):
         async with running_cluster(seed=seed, group_config=SMALL) as cluster:
@@ -67,9 +65,7 @@ async def test_SN_15_a_follower_that_was_away_too_long_gets_a_snapshot_and_agree
             assert len(await cluster.settle()) == 116
 
 
-async def test_all_nodes_restart_from_their_snapshots(
-    thread_clock: trio.testing.MockClock, seed: int
-) -> None:
+async def test_all_nodes_restart_from_their_snapshots(virtual_time: None, seed: int) -> None:
     with trio.fail_after(300):
         async with running_cluster(
             seed=seed, group_config=SMALL, max_log_file_size=8192
@@ -92,7 +88,7 @@ async def test_all_nodes_restart_from_their_snapshots(
 
 
 async def test_SN_5_a_leader_with_a_compacted_log_sends_its_snapshot_to_an_empty_follower(
-    thread_clock: trio.testing.MockClock, seed: int
+    virtual_time: None, seed: int
 ) -> None:
     with trio.fail_after(300):
         async with running_cluster(seed=seed, group_config=GroupConfig(keep_entries=0)) as cluster:
@@ -110,7 +106,7 @@ async def test_SN_5_a_leader_with_a_compacted_log_sends_its_snapshot_to_an_empty
 
 
 async def test_a_corrupt_snapshot_is_retaken_when_a_follower_needs_it(
-    thread_clock: trio.testing.MockClock, seed: int
+    virtual_time: None, seed: int
 ) -> None:
     with trio.fail_after(600):
         async with running_cluster(seed=seed, group_config=GroupConfig(keep_entries=0)) as cluster:
@@ -130,7 +126,7 @@ async def test_a_corrupt_snapshot_is_retaken_when_a_follower_needs_it(
 
 
 async def test_a_stream_to_a_removed_replica_is_rejected_immediately(
-    thread_clock: trio.testing.MockClock, seed: int
+    virtual_time: None, seed: int
 ) -> None:
     with trio.fail_after(600):
         async with running_cluster(seed=seed, group_config=GroupConfig(keep_entries=0)) as cluster:
@@ -154,9 +150,7 @@ async def test_a_stream_to_a_removed_replica_is_rejected_immediately(
             await write(leader, 1, "on")
 
 
-async def test_a_dead_follower_does_not_let_the_log_grow(
-    thread_clock: trio.testing.MockClock, seed: int
-) -> None:
+async def test_a_dead_follower_does_not_let_the_log_grow(virtual_time: None, seed: int) -> None:
     with trio.fail_after(600):
         async with running_cluster(
             seed=seed, group_config=SMALL, max_log_file_size=8192
@@ -196,7 +190,7 @@ class Stubborn(Journal):
 
 @pytest.mark.parametrize("trouble", ["raises", "leaves", "raises later", "cannot be encoded"])
 async def test_SN_12_snapshot_code_that_fails_stops_nothing_and_is_tried_again(
-    thread_clock: trio.testing.MockClock, seed: int, trouble: str, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, seed: int, trouble: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Stubborn, "trouble", trouble)
     with trio.fail_after(300):
@@ -220,6 +214,7 @@ async def test_SN_12_snapshot_code_that_fails_stops_nothing_and_is_tried_again(
 async def test_SN_12_snapshot_code_that_hangs_stops_nothing_and_is_seen(
     autojump_clock: trio.testing.MockClock, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The nodes abandon their threads when they stop, which takes real threads."""
     monkeypatch.setattr(Stubborn, "trouble", "hangs")
     monkeypatch.setattr(Stubborn, "released", threading.Event())
     config = MultiRaftConfig(shutdown_timeout=0.2)
@@ -240,7 +235,7 @@ async def test_SN_12_snapshot_code_that_hangs_stops_nothing_and_is_seen(
 
 
 async def test_snapshot_fails_for_a_state_machine_without_snapshot_support(
-    autojump_clock: trio.testing.MockClock, seed: int
+    virtual_time: None, seed: int
 ) -> None:
     class Plain(StateMachine):
         def __init__(self) -> None:
@@ -259,7 +254,7 @@ async def test_snapshot_fails_for_a_state_machine_without_snapshot_support(
 
 
 async def test_memory_for_logs_is_bounded_and_what_left_it_is_read_back(
-    thread_clock: trio.testing.MockClock, seed: int
+    virtual_time: None, seed: int
 ) -> None:
     config = GroupConfig(log_memory_bytes_max=4096, snapshot_entries=10_000, append_bytes_max=2048)
     with trio.fail_after(600):
@@ -280,7 +275,7 @@ async def test_memory_for_logs_is_bounded_and_what_left_it_is_read_back(
 
 
 async def test_a_node_at_its_log_memory_limit_evicts_entries_of_idle_groups(
-    thread_clock: trio.testing.MockClock, seed: int
+    virtual_time: None, seed: int
 ) -> None:
     config = MultiRaftConfig(log_memory_bytes_max=65536)
     with trio.fail_after(600):
@@ -305,7 +300,7 @@ async def test_a_node_at_its_log_memory_limit_evicts_entries_of_idle_groups(
 
 
 async def test_pinned_entries_are_evicted_from_memory_once_released(
-    autojump_clock: trio.testing.MockClock, seed: int
+    virtual_time: None, seed: int
 ) -> None:
     config = MultiRaftConfig(log_memory_bytes_max=65536)
     with trio.fail_after(600):
@@ -337,7 +332,7 @@ async def _clients(
 
 @pytest.mark.parametrize("run", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 2))])
 async def test_nothing_is_lost_with_snapshots_small_files_and_power_cuts(
-    thread_clock: trio.testing.MockClock, seed: int, run: int
+    virtual_time: None, seed: int, run: int
 ) -> None:
     rng = random.Random(seed + run)
     acknowledged: list[Any] = []

@@ -29,7 +29,7 @@ async def replace_disk(cluster: Cluster, node_id: int) -> SimulatedDisk:
 
 
 async def test_a_replaced_disk_is_let_in_once_the_old_one_is_forgotten(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(200):
@@ -65,7 +65,7 @@ async def test_a_replaced_disk_is_let_in_once_the_old_one_is_forgotten(
 
 
 async def test_callers_on_a_node_with_a_new_disk_get_the_rejection_reason(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """The peers are up, so "unreachable" alone would point the operator at the wrong nodes."""
     async with running_cluster() as cluster:
@@ -78,7 +78,7 @@ async def test_callers_on_a_node_with_a_new_disk_get_the_rejection_reason(
 
 
 async def test_forgetting_a_store_that_is_still_there_costs_a_new_connection(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(100):
@@ -93,9 +93,7 @@ async def test_forgetting_a_store_that_is_still_there_costs_a_new_connection(
 
 
 @pytest.mark.parametrize("is_open", [True, False])
-async def test_the_store_of_a_member_is_not_forgotten(
-    autojump_clock: trio.testing.MockClock, is_open: bool
-) -> None:
+async def test_the_store_of_a_member_is_not_forgotten(virtual_time: None, is_open: bool) -> None:
     async with running_cluster(groups=12, lazy=True) as cluster:
         with trio.fail_after(100):
             if not is_open:
@@ -112,9 +110,7 @@ async def test_the_store_of_a_member_is_not_forgotten(
 
 
 @pytest.mark.parametrize("node_id", [1, 9, "2", None])
-async def test_only_the_store_of_a_peer_can_be_forgotten(
-    autojump_clock: trio.testing.MockClock, node_id: int
-) -> None:
+async def test_only_the_store_of_a_peer_can_be_forgotten(virtual_time: None, node_id: int) -> None:
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(100):
             with pytest.raises(trioraft.ConfigError, match="not a peer"):
@@ -122,7 +118,7 @@ async def test_only_the_store_of_a_peer_can_be_forgotten(
 
 
 async def test_a_store_that_cannot_be_forgotten_stays_known(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async def fail(call: DiskCall) -> None:
         if "node.toml" in call.path:
@@ -144,7 +140,7 @@ async def test_a_store_that_cannot_be_forgotten_stays_known(
 
 
 async def test_a_store_can_be_forgotten_before_its_id_is_persisted(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """The disk is replaced before its store id was persisted. The pending write must be dropped."""
 
@@ -173,7 +169,7 @@ async def test_a_store_can_be_forgotten_before_its_id_is_persisted(
 
 
 async def test_requests_of_a_replaced_node_count_anew(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(100):
@@ -190,7 +186,7 @@ async def test_requests_of_a_replaced_node_count_anew(
 
 
 async def test_a_response_for_the_old_store_is_not_sent_to_the_new_one(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A new disk numbers incarnations and requests from 1 again, so a late response would be
     matched with the wrong request.
@@ -219,7 +215,7 @@ async def test_a_response_for_the_old_store_is_not_sent_to_the_new_one(
 
 
 async def test_messages_are_ignored_until_the_new_store_connects(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """A connection from the old store may still be open."""
     async with running_cluster(groups=0) as cluster:

@@ -57,7 +57,7 @@ class TailReader:
 
 
 async def test_CL_8_a_tail_never_goes_back_over_restart_snapshot_and_partition(
-    thread_clock: trio.testing.MockClock, seed: int
+    virtual_time: None, seed: int
 ) -> None:
     async with running_cluster(seed=seed, group_config=SMALL) as cluster:
         with trio.fail_after(600):
@@ -125,7 +125,7 @@ async def _propose_in_vain(node: SimNode, number: int) -> None:
 
 
 async def test_a_late_reader_gets_a_reset_to_the_snapshot(
-    thread_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=1, group_config=SMALL) as cluster:
         with trio.fail_after(120):
@@ -158,7 +158,7 @@ async def test_a_late_reader_gets_a_reset_to_the_snapshot(
 
 
 async def test_changes_are_numbered_without_gaps_and_end_with_the_group(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
@@ -209,7 +209,7 @@ async def test_changes_are_numbered_without_gaps_and_end_with_the_group(
 
 
 async def test_a_slow_reader_misses_the_oldest_changes_and_sees_a_gap(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(600):

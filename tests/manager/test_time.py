@@ -11,6 +11,7 @@ import trio.testing
 
 from trioraft import ApplyContext, GroupConfig
 from trioraft.manager._clock import NodeClock
+from trioraft.testing.cluster._world import wall_clock_skew
 
 from .cluster import Journal, propose_until_done, running_cluster
 
@@ -33,7 +34,7 @@ def wrong(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 
 async def test_time_is_equal_on_all_replicas_and_does_not_go_back_with_the_clocks(
-    thread_clock: trio.testing.MockClock, wrong: list[float]
+    virtual_time: None,
 ) -> None:
     config = GroupConfig(snapshot_entries=20, keep_entries=5)
     begun = time.time()
@@ -48,7 +49,7 @@ async def test_time_is_equal_on_all_replicas_and_does_not_go_back_with_the_clock
             await write(30)
             for node_id in cluster.node_ids:
                 await cluster.stop(node_id)
-            wrong[0] = -HOUR
+            wall_clock_skew.set(-HOUR)  # the nodes inherit it
             await cluster.start()
             await write(30)
             await trio.sleep(100)

@@ -48,7 +48,7 @@ def leave_alone(cluster: Cluster, *node_ids: int) -> None:
 
 @pytest.mark.parametrize("at", ["leader", "other"])
 async def test_calls_time_out_when_the_leader_loses_its_majority(
-    autojump_clock: trio.testing.MockClock, at: str
+    virtual_time: None, at: str
 ) -> None:
     async with running_cluster(nodes=5, machine=Shelf) as cluster:
         with trio.fail_after(100):
@@ -87,7 +87,7 @@ async def test_calls_time_out_when_the_leader_loses_its_majority(
 
 
 async def test_calls_time_out_when_the_leader_disk_hangs(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(100):
@@ -121,7 +121,7 @@ async def test_calls_time_out_when_the_leader_disk_hangs(
 
 
 async def test_calls_report_a_full_disk_on_the_leader(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(100):
@@ -157,7 +157,7 @@ class Stuck(Shelf):
 
 @pytest.mark.parametrize("at", ["leader", "other"])
 async def test_calls_time_out_when_the_leader_state_machine_hangs(
-    thread_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, at: str
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch, at: str
 ) -> None:
     async with running_cluster(machine=Stuck) as cluster:
         with trio.fail_after(100):
@@ -194,7 +194,7 @@ async def test_calls_time_out_when_the_leader_state_machine_hangs(
 
 
 async def test_follower_reads_report_a_hung_state_machine(
-    thread_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running_cluster(machine=Stuck) as cluster:
         with trio.fail_after(100):
@@ -218,7 +218,7 @@ async def test_follower_reads_report_a_hung_state_machine(
 
 
 async def test_a_follower_that_is_cut_off_in_the_middle_of_a_read(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(100):
@@ -240,7 +240,7 @@ async def test_a_follower_that_is_cut_off_in_the_middle_of_a_read(
 
 @pytest.mark.parametrize("call", ["propose", "read"])
 async def test_calls_wait_out_the_election_after_a_leader_crash(
-    autojump_clock: trio.testing.MockClock, call: str
+    virtual_time: None, call: str
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(100):
@@ -270,7 +270,7 @@ async def errors_in_a_loop(call: Callable[[], Awaitable[Any]]) -> list[RaftError
 
 
 async def test_immediate_retries_do_not_spin_without_a_leader(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(100):
@@ -288,7 +288,7 @@ async def test_immediate_retries_do_not_spin_without_a_leader(
 
 
 async def test_immediate_retries_do_not_spin_on_a_full_queue(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(100):
@@ -310,7 +310,7 @@ async def test_immediate_retries_do_not_spin_on_a_full_queue(
 
 
 async def test_a_node_without_a_connection_to_the_leader_waits_for_one(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(100):
@@ -342,7 +342,7 @@ async def test_a_node_without_a_connection_to_the_leader_waits_for_one(
 
 
 async def test_a_former_leader_without_the_group_is_not_retried_repeatedly(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(100):
@@ -354,7 +354,7 @@ async def test_a_former_leader_without_the_group_is_not_retried_repeatedly(
 
 
 async def test_calls_during_and_after_the_removal_of_the_leader(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=4, machine=Shelf) as cluster:
         with trio.fail_after(200):
@@ -397,7 +397,7 @@ async def test_calls_during_and_after_the_removal_of_the_leader(
 
 
 async def test_errors_report_a_group_that_is_not_open_on_a_majority(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=3, members=(1,), groups=1, machine=Shelf) as cluster:
         with trio.fail_after(100):
@@ -416,7 +416,7 @@ async def test_errors_report_a_group_that_is_not_open_on_a_majority(
 
 
 async def test_immediate_retries_do_not_spin_on_a_removed_replica(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(300):
@@ -443,7 +443,7 @@ async def test_immediate_retries_do_not_spin_on_a_removed_replica(
 
 
 async def test_callers_that_wait_for_a_leader_are_bounded(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("trioraft.group._requests.WAITING_MAX", 1)
     async with running_cluster(machine=Shelf) as cluster:

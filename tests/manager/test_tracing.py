@@ -39,7 +39,7 @@ def by_name(spans: InMemorySpanExporter, trace_id: str) -> dict[str, ReadableSpa
 
 
 async def test_the_spans_of_a_forwarded_command_are_one_trace(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     spans, provider = InMemorySpanExporter(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(spans))

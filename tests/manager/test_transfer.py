@@ -29,9 +29,7 @@ async def leader_and_others(cluster: Cluster) -> tuple[SimNode, list[SimNode]]:
 
 
 @pytest.mark.parametrize("asked", ["the leader", "the target", "another"])
-async def test_a_transfer_takes_round_trips_and_no_timeout(
-    autojump_clock: trio.testing.MockClock, asked: str
-) -> None:
+async def test_a_transfer_takes_round_trips_and_no_timeout(virtual_time: None, asked: str) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
             leader, (target, another) = await leader_and_others(cluster)
@@ -44,7 +42,7 @@ async def test_a_transfer_takes_round_trips_and_no_timeout(
 
 
 async def test_a_transfer_without_a_target_picks_a_follower(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
@@ -53,7 +51,7 @@ async def test_a_transfer_without_a_target_picks_a_follower(
 
 
 async def test_LT_1_a_target_that_lags_is_caught_up_first(
-    thread_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(group_config=GroupConfig(keep_entries=0)) as cluster:
         with trio.fail_after(120):
@@ -76,7 +74,7 @@ async def test_LT_1_a_target_that_lags_is_caught_up_first(
 
 
 async def test_LT_4_invalid_targets_are_rejected_and_nothing_changes(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         with trio.fail_after(120):
@@ -104,7 +102,7 @@ async def test_LT_4_invalid_targets_are_rejected_and_nothing_changes(
 
 
 async def test_LT_8_under_load_nothing_is_lost_and_nothing_applied_twice(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
@@ -143,7 +141,7 @@ async def test_LT_8_under_load_nothing_is_lost_and_nothing_applied_twice(
 
 
 async def test_a_stopping_node_transfers_leadership_first(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=20) as cluster:
         with trio.fail_after(120):
@@ -160,7 +158,7 @@ async def test_a_stopping_node_transfers_leadership_first(
 
 
 async def test_hand_over_skips_groups_that_another_node_now_leads(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """Leadership can change between planning the transfers and starting each one."""
     async with running_cluster() as cluster:
@@ -172,7 +170,7 @@ async def test_hand_over_skips_groups_that_another_node_now_leads(
 
 
 async def test_a_node_stays_not_live_after_announcing_its_shutdown(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
@@ -187,7 +185,7 @@ async def test_a_node_stays_not_live_after_announcing_its_shutdown(
 
 
 async def test_a_node_shuts_down_even_if_its_peers_are_dead(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
@@ -199,9 +197,7 @@ async def test_a_node_shuts_down_even_if_its_peers_are_dead(
 
 
 class TestBalance:
-    async def test_leaders_spread_over_the_nodes(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_leaders_spread_over_the_nodes(self, virtual_time: None) -> None:
         async with running_cluster(groups=9) as cluster:
             with trio.fail_after(120):
                 await gather_at(cluster, 1)
@@ -210,9 +206,7 @@ class TestBalance:
                 await eventually(lambda: leading(cluster) == [3, 3, 3])
                 assert await cluster.nodes[1].up.balance_leaders() == {}
 
-    async def test_leaders_move_to_their_preferred_nodes(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_leaders_move_to_their_preferred_nodes(self, virtual_time: None) -> None:
         async with running_cluster(groups=6) as cluster:
             with trio.fail_after(120):
                 await gather_at(cluster, 1)
@@ -228,9 +222,7 @@ class TestBalance:
                 )
                 assert moved == dict.fromkeys(cluster.group_ids, 1), "the first that is there"
 
-    async def test_bad_preferences_are_rejected(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_bad_preferences_are_rejected(self, virtual_time: None) -> None:
         async with running_cluster(nodes=1) as cluster:
             with trio.fail_after(30):
                 for prefer in ({1: "2"}, {1: [2, "3"]}, {1: 2}):

@@ -34,7 +34,7 @@ def told(cluster: Cluster, node_id: int) -> list[str]:
 
 
 async def test_both_sides_report_their_initial_voters(
-    autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
+    virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with begun_with({1}, {1, 2, 3}, {1, 2, 3}) as cluster:
         one, two = (cluster.nodes[node_id].group() for node_id in (1, 2))
@@ -61,7 +61,7 @@ async def test_both_sides_report_their_initial_voters(
 
 
 async def test_overlapping_initial_voters_do_not_merge_the_groups(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """Each group has a majority, and nodes 1 to 3 are initial voters of both."""
     five = {1, 2, 3, 4, 5}
@@ -77,7 +77,7 @@ async def test_overlapping_initial_voters_do_not_merge_the_groups(
 
 
 async def test_a_node_that_bootstrapped_its_own_group_cannot_be_added(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with begun_with({1}, {2}) as cluster:
         one, two = (node.group() for node in cluster.nodes.values())
@@ -97,7 +97,7 @@ async def test_a_node_that_bootstrapped_its_own_group_cannot_be_added(
 
 
 async def test_an_initial_voter_can_discard_its_group_and_join_the_other(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """The other group lists it as an initial voter, whose replica number cannot be reused."""
     async with begun_with({1}, {1, 2, 3}, {1, 2, 3}) as cluster:
@@ -117,7 +117,7 @@ async def test_an_initial_voter_can_discard_its_group_and_join_the_other(
 
 
 async def test_callers_on_both_sides_get_the_reason(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """Neither list of voters was bootstrapped by a majority of its nodes."""
     async with begun_with({1, 2}, {1, 2, 3}, set()) as cluster:
@@ -138,7 +138,7 @@ async def test_callers_on_both_sides_get_the_reason(
 
 
 async def test_a_group_cannot_add_a_replica_that_joined_the_other(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with begun_with({1}, {2}, set()) as cluster:
         one, two = (cluster.nodes[node_id].group() for node_id in (1, 2))
@@ -153,7 +153,7 @@ async def test_a_group_cannot_add_a_replica_that_joined_the_other(
 
 
 async def test_a_group_continues_without_a_replica_with_an_implausible_term(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     all_three = {1, 2, 3}
     async with begun_with(all_three, all_three, all_three) as cluster:

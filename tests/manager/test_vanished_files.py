@@ -38,7 +38,7 @@ async def shown(cluster: Cluster) -> list[object]:
     ("is_orderly", "snapshot_entries"), [(False, 10), *slow((True, 10), (False, 1000))]
 )
 async def test_what_vanishes_from_one_disk_of_three(
-    is_orderly: bool, snapshot_entries: int, autojump_clock: trio.testing.MockClock
+    is_orderly: bool, snapshot_entries: int, virtual_time: None
 ) -> None:
     commands = [f"{number} {'x' * 300}" for number in range(40)]
     config = GroupConfig(snapshot_entries=snapshot_entries, keep_entries=5)

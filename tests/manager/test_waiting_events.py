@@ -10,6 +10,7 @@ import pytest
 import trio
 import trio.testing
 
+from tests.clocks import jump
 from trioraft import GroupFailed, MultiRaftConfig, OutcomeUnknownError
 from trioraft.core import AppendEntriesReply
 from trioraft.group import driver_of
@@ -25,7 +26,7 @@ class Digested(Journal):
 
 
 async def test_a_sole_voter_does_not_wait_for_its_learner(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=2, members=[1]) as cluster:
         with trio.fail_after(60):
@@ -42,7 +43,7 @@ async def test_a_sole_voter_does_not_wait_for_its_learner(
 
 @pytest.mark.parametrize("delay", [0.001, 0.15])
 async def test_followers_of_an_idle_group_soon_apply_its_last_entry(
-    autojump_clock: trio.testing.MockClock, delay: float
+    virtual_time: None, delay: float
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
@@ -60,7 +61,7 @@ async def test_followers_of_an_idle_group_soon_apply_its_last_entry(
 
 
 async def test_a_busy_leader_compares_replicas_in_time(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running_cluster(machine=Digested) as cluster:
         with trio.fail_after(60):
@@ -82,7 +83,7 @@ async def test_a_busy_leader_compares_replicas_in_time(
 
 
 async def test_timely_responses_are_processed_before_caller_timeouts(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """The response arrives while the process is paused."""
     config = MultiRaftConfig(forward_timeout=0.5)
@@ -107,14 +108,14 @@ async def test_timely_responses_are_processed_before_caller_timeouts(
                 core = group._core
                 source = core.configuration.member(others[0])
                 reply = AppendEntriesReply(source, core.me, core.term, core.log.last_index)
-                autojump_clock.jump(0.45)
+                jump(0.45)
                 driver_of(group).inbox.put_message(reply)
                 driver_of(group).poll(leader.up._parts.node.now())
             assert answers == [1]
 
 
 async def test_a_failure_at_a_deadline_stops_this_group_and_no_other(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running_cluster(groups=2) as cluster:
         with trio.fail_after(60):
@@ -130,7 +131,7 @@ async def test_a_failure_at_a_deadline_stops_this_group_and_no_other(
 
 
 async def test_a_write_that_commits_an_entry_triggers_apply_immediately(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     """For a sole voter, the local write is the last thing that an entry waits for."""
     async with running_cluster(nodes=1) as cluster:

@@ -64,10 +64,8 @@ class ObjectCluster(Cluster):
         """All client calls, including those without a result yet."""
         self.faults: list[str] = []
         """The injected faults, with timestamps."""
-        runner: Any = trio.lowlevel.current_task()._runner  # Trio's run queue has no public API
-        self._queue = RunQueue()
-        self._queue.extend(runner.runq)
-        runner.runq = self._queue
+        self._queue = trio.lowlevel.current_task()._runner.runq  # no public API
+        assert isinstance(self._queue, RunQueue), "the test needs the fixture `virtual_time`"
 
     def object(self, node_id: int) -> Any:
         """Return the object of a running node."""

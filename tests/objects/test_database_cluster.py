@@ -100,7 +100,7 @@ async def kill(cluster: Cluster, node_id: int) -> None:
 
 
 async def test_each_command_is_applied_once_while_nodes_are_killed(
-    thread_clock: trio.testing.MockClock, options: dict[str, Any]
+    virtual_time: None, options: dict[str, Any]
 ) -> None:
     config = GroupConfig(snapshot_entries=40, keep_entries=5)
     async with running_cluster(**options, group_config=config) as cluster:
@@ -134,7 +134,7 @@ async def test_each_command_is_applied_once_while_nodes_are_killed(
 
 
 async def test_a_lagging_or_wiped_replica_is_restored_from_a_snapshot(
-    thread_clock: trio.testing.MockClock, options: dict[str, Any]
+    virtual_time: None, options: dict[str, Any]
 ) -> None:
     """The replica first lags, and then loses its files, as if removed after corruption."""
     config = GroupConfig(snapshot_entries=20, keep_entries=0)
@@ -184,7 +184,7 @@ async def test_a_query_does_not_block_commands(options: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("caller", ["leader", "follower", "client"])
 async def test_a_query_may_outlast_the_forward_timeout(
-    thread_clock: trio.testing.MockClock, options: dict[str, Any], caller: str
+    virtual_time: None, options: dict[str, Any], caller: str
 ) -> None:
     """Otherwise the call would restart the query forever, and never return."""
     REPORTS.clear()
@@ -207,7 +207,7 @@ async def test_a_query_may_outlast_the_forward_timeout(
 
 
 async def test_a_group_waits_for_space(
-    thread_clock: trio.testing.MockClock, options: dict[str, Any], caplog: Any
+    virtual_time: None, options: dict[str, Any], caplog: Any
 ) -> None:
     async with running_cluster(**options, nodes=1) as cluster:
         with trio.fail_after(60):
@@ -237,9 +237,7 @@ async def test_a_group_waits_for_space(
             assert node.group().failure is None
 
 
-async def test_a_client_uses_the_same_class(
-    thread_clock: trio.testing.MockClock, options: dict[str, Any]
-) -> None:
+async def test_a_client_uses_the_same_class(virtual_time: None, options: dict[str, Any]) -> None:
     async with running_cluster(**options) as cluster:
         with trio.fail_after(60):
             await cluster.leader()
@@ -271,7 +269,7 @@ async def test_an_external_writer_delays_the_group_without_stopping_it(
 
 
 async def test_a_large_database_is_copied_once_the_log_is_as_large(
-    thread_clock: trio.testing.MockClock, options: dict[str, Any]
+    virtual_time: None, options: dict[str, Any]
 ) -> None:
     """The state machine does not need a snapshot to restart, so snapshots can be rare."""
     config = GroupConfig(snapshot_entries=10)
@@ -308,7 +306,7 @@ def register(state: str, call: TimedCall) -> list[str]:
 
 
 async def test_commands_and_queries_are_linearizable_while_nodes_fail(
-    thread_clock: trio.testing.MockClock,
+    virtual_time: None,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     seed: int,
@@ -371,7 +369,7 @@ async def test_the_node_keeps_the_files_and_removes_them_with_the_group(tmp_path
 
 
 async def test_a_node_without_a_disk_needs_an_explicit_database_directory(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=1) as cluster:
         with pytest.raises(ConfigError, match=r"the Orders of group 5 .* pass one, as in Orders"):

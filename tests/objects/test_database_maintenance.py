@@ -89,7 +89,7 @@ def make_source(path: Path, more: str = "") -> Path:
 
 @pytest.mark.parametrize("form", ["file", "dump"])
 async def test_an_import_larger_than_an_entry_reaches_all_replicas(
-    thread_clock: trio.testing.MockClock, options: dict[str, Any], tmp_path: Path, form: str
+    virtual_time: None, options: dict[str, Any], tmp_path: Path, form: str
 ) -> None:
     path = source = make_source(tmp_path / "old.db")
     if form == "dump":
@@ -121,7 +121,7 @@ async def test_an_import_larger_than_an_entry_reaches_all_replicas(
 
 
 async def test_an_import_that_fails_changes_nothing(
-    thread_clock: trio.testing.MockClock, options: dict[str, Any], tmp_path: Path
+    virtual_time: None, options: dict[str, Any], tmp_path: Path
 ) -> None:
     good = make_source(tmp_path / "good")
     (tmp_path / "truncated").write_text(f"BEGIN; {TABLES}")
@@ -164,7 +164,7 @@ async def test_an_import_that_fails_changes_nothing(
 
 
 async def test_vacuum_and_analyze_among_other_commands(
-    thread_clock: trio.testing.MockClock, options: dict[str, Any]
+    virtual_time: None, options: dict[str, Any]
 ) -> None:
     async with running_cluster(**options) as cluster:
         with trio.fail_after(300):
@@ -190,7 +190,7 @@ async def test_vacuum_and_analyze_among_other_commands(
 
 
 async def test_a_migration_has_a_transaction_of_its_own(
-    thread_clock: trio.testing.MockClock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Commands that were committed without their index would be applied again after a crash."""
     prepare, early_commits = _store.Database.prepare, list[bool]()

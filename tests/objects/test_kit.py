@@ -63,7 +63,7 @@ async def use(client: Client) -> None:
 
 @pytest.mark.parametrize("kind", [Register, Forgetful])
 async def test_a_nonlinearizable_object_is_detected(
-    autojump_clock: trio.testing.MockClock, kind: type[Register]
+    virtual_time: None, kind: type[Register]
 ) -> None:
     with trio.fail_after(600):
         async with running_objects(kind, seed=1) as cluster:
@@ -74,7 +74,7 @@ async def test_a_nonlinearizable_object_is_detected(
 
 
 async def test_a_paused_leader_does_not_run_and_is_replaced(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     moments: list[float] = []
 

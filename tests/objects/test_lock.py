@@ -14,6 +14,7 @@ import trio
 import trio.testing
 
 from tests.client.kit import connect
+from tests.clocks import jump
 from tests.replicated.kit import OneLog
 from trioraft import ConfigError, GroupStoppedError, Replicated
 from trioraft._tasks import beside
@@ -53,7 +54,7 @@ async def locks(make: Callable[[], Replicated] = Lock) -> AsyncIterator[tuple[Ob
 
 
 async def test_a_lock_has_one_holder_and_is_handed_over_at_once(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with locks() as (cluster, lock):
         story: list[str] = []
@@ -82,7 +83,7 @@ async def test_a_lock_has_one_holder_and_is_handed_over_at_once(
 
 
 async def test_a_semaphore_admits_as_many_holders_as_it_has_slots(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with locks(lambda: Semaphore(3)) as (cluster, semaphore):
         inside: list[Grant] = []
@@ -106,7 +107,7 @@ async def test_a_semaphore_admits_as_many_holders_as_it_has_slots(
 
 
 async def test_the_lock_of_a_process_that_was_killed_is_free_a_quarter_after_its_time(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with locks() as (cluster, _):
         held = trio.Event()
@@ -131,7 +132,7 @@ async def test_the_lock_of_a_process_that_was_killed_is_free_a_quarter_after_its
 
 
 async def test_a_partitioned_leader_exits_its_block_before_the_next_one_enters(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with locks(Election) as (cluster, election):
         story: list[tuple[str, float]] = []
@@ -164,7 +165,7 @@ async def test_a_partitioned_leader_exits_its_block_before_the_next_one_enters(
 
 
 async def test_CL_10_a_paused_leader_is_fenced_off_and_then_cancelled(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with locks(Election) as (cluster, _):
         resource = Resource()
@@ -196,7 +197,7 @@ async def test_CL_10_a_paused_leader_is_fenced_off_and_then_cancelled(
 
 
 async def test_a_lease_lasts_from_when_its_renewal_was_sent(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     answers = iter([4.0, 100.0])
 
@@ -225,18 +226,18 @@ async def test_a_lock_that_was_renewed_is_not_taken_over() -> None:
 
 
 async def test_a_block_that_outlives_its_lease_raises(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with locks() as (cluster, lock):
         with pytest.raises(LeaseLostError, match="Lock 'x' was lost before the block finished"):
             async with lock.hold("x"):
-                autojump_clock.jump(11)  # code without `await`
+                jump(11)  # code without `await`
         async with cluster.object(3).hold("x"):
             pass  # the lock was released
 
 
 async def test_an_error_in_the_block_propagates_unchanged(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with locks() as (_, lock):
         with pytest.raises(ZeroDivisionError):
@@ -246,9 +247,7 @@ async def test_an_error_in_the_block_propagates_unchanged(
 
 
 @pytest.mark.parametrize("steps", range(1, 30, 4))
-async def test_a_caller_that_was_cancelled_has_no_lock(
-    autojump_clock: trio.testing.MockClock, steps: int
-) -> None:
+async def test_a_caller_that_was_cancelled_has_no_lock(virtual_time: None, steps: int) -> None:
     """The caller is cancelled while it acquires, holds or releases the lock."""
     async with locks() as (cluster, lock):
         with trio.move_on_after(steps / 1000):
@@ -260,7 +259,7 @@ async def test_a_caller_that_was_cancelled_has_no_lock(
 
 
 async def test_cancellation_takes_at_most_a_second_without_a_quorum(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with locks() as (cluster, lock):
         with trio.move_on_after(1) as scope:
@@ -271,7 +270,7 @@ async def test_cancellation_takes_at_most_a_second_without_a_quorum(
 
 
 async def test_a_stopped_group_is_named_in_the_error(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with locks() as (cluster, lock):
         with pytest.raises(LeaseLostError, match="group 1 has stopped"):
@@ -284,7 +283,7 @@ async def test_a_stopped_group_is_named_in_the_error(
 
 
 async def test_a_client_keeps_its_lock_while_leaders_fail(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with locks() as (cluster, _), connect(cluster) as client:
         lock = client.open(1, Lock)
@@ -303,7 +302,7 @@ async def test_a_client_keeps_its_lock_while_leaders_fail(
 
 
 async def test_names_of_crashed_holders_are_reclaimed(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_places, "NAMES_MAX", 5)
     async with locks() as (cluster, lock):
@@ -390,9 +389,7 @@ async def contend(client: Client) -> None:
             pass
 
 
-async def test_histories_of_a_lock_are_linearizable(
-    autojump_clock: trio.testing.MockClock, seed: int
-) -> None:
+async def test_histories_of_a_lock_are_linearizable(virtual_time: None, seed: int) -> None:
     with trio.fail_after(3600):
         async with running_objects(Lock, seed=seed) as cluster:
             await cluster.run_clients(contend)
@@ -448,7 +445,7 @@ class Work:
 
 
 async def test_no_two_leaders_work_at_once(
-    autojump_clock: trio.testing.MockClock, seed: int, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The nodes' wall clocks are minutes apart, and processes pause for longer than the lease."""
     rng, follow = random.Random(seed), NodeClock.follow_wall_clock

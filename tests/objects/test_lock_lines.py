@@ -73,9 +73,7 @@ async def dying(cluster: ObjectCluster, callers: int) -> AsyncIterator[None]:
 
 
 @pytest.mark.parametrize("make", [Lock, partial(Semaphore, 2)])
-async def test_waiters_are_served_in_order_for_three_entries_each(
-    autojump_clock, make: Any
-) -> None:
+async def test_waiters_are_served_in_order_for_three_entries_each(virtual_time, make: Any) -> None:
     order: list[str] = []
     owners = [str(number) for number in range(20)]
     async with locks(make) as (cluster, lock), connect(cluster) as client:
@@ -97,7 +95,7 @@ async def test_waiters_are_served_in_order_for_three_entries_each(
         assert calls_of(lock).local._times == {}
 
 
-async def test_idle_waiters_write_nothing_and_leave_together(autojump_clock) -> None:
+async def test_idle_waiters_write_nothing_and_leave_together(virtual_time) -> None:
     async with locks() as (cluster, lock), cluster.object(2).hold(ttl=90):
         async with trio.open_nursery() as nursery:
             for _ in range(50):
@@ -113,7 +111,7 @@ async def test_idle_waiters_write_nothing_and_leave_together(autojump_clock) -> 
 
 @pytest.mark.parametrize("callers", [1, 20])
 async def test_one_attempt_gets_the_lock_of_a_dead_process_after_one_period(
-    autojump_clock, callers: int
+    virtual_time, callers: int
 ) -> None:
     async with locks() as (cluster, _):
         async with dying(cluster, callers):
@@ -126,7 +124,7 @@ async def test_one_attempt_gets_the_lock_of_a_dead_process_after_one_period(
 
 @pytest.mark.parametrize("holder_dies", [True, False])
 async def test_dead_waiters_cost_one_period_and_live_ones_keep_their_order(
-    autojump_clock,
+    virtual_time,
     holder_dies: bool,
 ) -> None:
     order: list[str] = []
@@ -151,7 +149,7 @@ async def test_dead_waiters_cost_one_period_and_live_ones_keep_their_order(
         assert await lock.waiters() == []
 
 
-async def test_short_waits_get_past_a_dead_line(autojump_clock) -> None:
+async def test_short_waits_get_past_a_dead_line(virtual_time) -> None:
     async with locks() as (cluster, _):
         async with dying(cluster, 5):
             began = trio.current_time()
@@ -159,7 +157,7 @@ async def test_short_waits_get_past_a_dead_line(autojump_clock) -> None:
             assert trio.current_time() < began + 1.25 * TTL + 0.5
 
 
-async def test_a_waiter_that_was_cut_off_joins_again(autojump_clock) -> None:
+async def test_a_waiter_that_was_cut_off_joins_again(virtual_time) -> None:
     order: list[str] = []
     async with locks() as (cluster, lock):
         async with trio.open_nursery() as nursery:
@@ -175,7 +173,7 @@ async def test_a_waiter_that_was_cut_off_joins_again(autojump_clock) -> None:
 
 
 async def test_a_jump_of_the_wall_clock_frees_nothing(
-    autojump_clock, monkeypatch: pytest.MonkeyPatch
+    virtual_time, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     follow = NodeClock.follow_wall_clock
 
@@ -198,7 +196,7 @@ async def test_a_jump_of_the_wall_clock_frees_nothing(
         assert (order, await lock.waiters()) == ([], ["waiter"])
 
 
-async def test_ages_start_again_when_a_snapshot_is_restored(autojump_clock) -> None:
+async def test_ages_start_again_when_a_snapshot_is_restored(virtual_time) -> None:
     lock = Lock()
     OneLog(lock)
     calls_of(lock).clock = trio.current_time
@@ -213,7 +211,7 @@ async def test_ages_start_again_when_a_snapshot_is_restored(autojump_clock) -> N
     assert (await lock._trioraft_turn("", 2, False))["overdue"] == [(0, 1)]
 
 
-async def test_a_timeout_limits_the_wait_but_not_the_block(autojump_clock) -> None:
+async def test_a_timeout_limits_the_wait_but_not_the_block(virtual_time) -> None:
     async with locks() as (cluster, lock), cluster.object(2).hold(timeout=0.5):
         assert not await is_free(lock)  # opens the session
         for timeout in (0, 0.5, 3):
@@ -232,13 +230,13 @@ async def test_a_timeout_limits_the_wait_but_not_the_block(autojump_clock) -> No
 
 
 @pytest.mark.parametrize("timeout", [-1, float("nan"), "1", True])
-async def test_a_bad_timeout_is_rejected(autojump_clock, timeout: Any) -> None:
+async def test_a_bad_timeout_is_rejected(virtual_time, timeout: Any) -> None:
     with pytest.raises(ConfigError, match="timeout must be a number of seconds"):
         async with Election().lead(timeout=timeout):
             pass
 
 
-async def test_reentry_is_an_error_only_where_it_would_hang(autojump_clock) -> None:
+async def test_reentry_is_an_error_only_where_it_would_hang(virtual_time) -> None:
     async with locks(partial(Semaphore, 2)) as (cluster, member), connect(cluster) as client:
         for semaphore in (member, client.open(1, Semaphore)):
             async with trio.open_nursery() as nursery, semaphore.hold(), semaphore.hold():
@@ -253,7 +251,7 @@ async def test_reentry_is_an_error_only_where_it_would_hang(autojump_clock) -> N
 
 
 async def test_callers_beyond_the_limit_of_tickets_still_get_the_lock(
-    autojump_clock,
+    virtual_time,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(_lines, "TICKETS_MAX", 2)
@@ -267,13 +265,13 @@ async def test_callers_beyond_the_limit_of_tickets_still_get_the_lock(
         assert len(order) == 6
 
 
-async def test_an_eviction_passes_the_checks_of_the_test_cluster(autojump_clock) -> None:
+async def test_an_eviction_passes_the_checks_of_the_test_cluster(virtual_time) -> None:
     async with raft_cluster(Lock) as cluster:
         assert await cluster.object._take("", "dead", 1, 1.0, [])
         assert await is_free(cluster.object, timeout=2)
 
 
-async def test_a_subclass_keeps_its_own_name_waiters(autojump_clock) -> None:
+async def test_a_subclass_keeps_its_own_name_waiters(virtual_time) -> None:
     class Mixin(Replicated):
         def waiters(self) -> str:
             return "mine"
@@ -298,7 +296,7 @@ async def use_without_ticket(lock: Any, owner: str, order: list[str], seconds: f
 
 @pytest.mark.parametrize("busy, other", [(use, use_without_ticket), (use_without_ticket, use)])
 async def test_callers_with_and_without_tickets_take_turns(
-    autojump_clock, busy: Any, other: Any
+    virtual_time, busy: Any, other: Any
 ) -> None:
     order: list[str] = []
 
@@ -320,7 +318,7 @@ async def test_callers_with_and_without_tickets_take_turns(
 
 
 async def test_a_caller_without_a_ticket_gets_past_a_dead_line_without_polling(
-    autojump_clock,
+    virtual_time,
 ) -> None:
     async with locks() as (cluster, _):
         async with dying(cluster, 5):
@@ -331,14 +329,14 @@ async def test_a_caller_without_a_ticket_gets_past_a_dead_line_without_polling(
         assert await entries(cluster) - before <= 6
 
 
-async def test_a_shared_ticket_that_was_abandoned_is_skipped(autojump_clock) -> None:
+async def test_a_shared_ticket_that_was_abandoned_is_skipped(virtual_time) -> None:
     async with locks() as (_, lock):
         async with lock.hold():
             assert await lock._take("", "gone", 1, TTL, []) is None
         assert await is_free(lock, timeout=_lines.SHARED_SECONDS + 0.1)
 
 
-async def test_waiters_get_in_line_when_the_feature_level_rises(autojump_clock) -> None:
+async def test_waiters_get_in_line_when_the_feature_level_rises(virtual_time) -> None:
     order: list[str] = []
     async with nodes(new=[1, 2], old=[3], machine=Lock) as cluster:
         one, two = (cluster.nodes[node_id].group().machine for node_id in (1, 2))

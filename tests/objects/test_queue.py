@@ -11,6 +11,7 @@ import trio
 import trio.testing
 
 from tests.client.kit import connect
+from tests.clocks import jump
 from tests.replicated.kit import OneLog
 from trioraft import ConfigError, GroupStoppedError, OutcomeUnknownError
 from trioraft.objects import Job, LeaseLostError, Queue, QueueFullError, _queue
@@ -28,7 +29,7 @@ async def queues(**arguments: int) -> AsyncIterator[tuple[ObjectCluster, Queue, 
 
 
 async def test_jobs_come_in_the_order_in_which_they_are_due(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with queues() as (_, queue, other):
         await queue.put("late", delay=9.0)
@@ -51,7 +52,7 @@ async def test_jobs_come_in_the_order_in_which_they_are_due(
         assert await queue.counts() == {"waiting": 0, "taken": 0, "dead": 0}
 
 
-async def test_jobs_are_deduplicated_by_id(autojump_clock: trio.testing.MockClock) -> None:
+async def test_jobs_are_deduplicated_by_id(virtual_time: None) -> None:
     async with queues(attempts=1) as (_, queue, other):
         for each in (queue, other):
             await each.put({"to": "Ada"}, id="mail")
@@ -62,7 +63,7 @@ async def test_jobs_are_deduplicated_by_id(autojump_clock: trio.testing.MockCloc
         assert await queue.counts() == {"waiting": 0, "taken": 0, "dead": 0}
 
 
-async def test_waiting_workers_append_nothing(autojump_clock: trio.testing.MockClock) -> None:
+async def test_waiting_workers_append_nothing(virtual_time: None) -> None:
     async with queues() as (cluster, queue, other):
         done: list[Any] = []
 
@@ -87,7 +88,7 @@ async def test_waiting_workers_append_nothing(autojump_clock: trio.testing.MockC
 
 
 async def test_a_job_is_redelivered_when_its_lease_expires(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with queues() as (_, queue, other):
         await queue.put("x")
@@ -105,7 +106,7 @@ async def test_a_job_is_redelivered_when_its_lease_expires(
 
 
 async def test_a_job_that_fails_too_often_is_a_dead_letter(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with queues(attempts=2) as (_, queue, other):
         await queue.put("fails", id="a")
@@ -132,7 +133,7 @@ async def test_a_job_that_fails_too_often_is_a_dead_letter(
         assert await queue.counts() == {"waiting": 0, "taken": 0, "dead": 0}
 
 
-async def test_a_full_queue_rejects_new_jobs(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_full_queue_rejects_new_jobs(virtual_time: None) -> None:
     async with queues(size=2, attempts=1) as (_, queue, _):
         await queue.put("x", id="x")
         await queue.fail((await queue.take()).key)
@@ -182,7 +183,7 @@ async def test_the_last_ids_are_remembered(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 async def test_work_completes_fails_or_requeues_its_job(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with queues() as (_, queue, other):
         for name in ("good", "bad", "cancelled"):
@@ -204,7 +205,7 @@ async def test_work_completes_fails_or_requeues_its_job(
 
 
 async def test_a_job_is_done_although_the_worker_is_cancelled_at_its_end(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with queues() as (_, queue, other):
         await queue.put("x")
@@ -215,21 +216,21 @@ async def test_a_job_is_done_although_the_worker_is_cancelled_at_its_end(
 
 
 async def test_a_job_that_always_loses_its_lease_is_a_dead_letter_in_the_end(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with queues(attempts=2) as (_, queue, other):
         await queue.put("x", id="x")
         for _ in range(2):
             with pytest.raises(LeaseLostError):
                 async with queue.work(lease=2.0):
-                    autojump_clock.jump(1.9)  # code without `await`
+                    jump(1.9)  # code without `await`
                     await trio.lowlevel.checkpoint()
-                    autojump_clock.jump(1.9)
+                    jump(1.9)
                     await trio.sleep_forever()
         assert [letter[0] for letter in await other.dead_letters()] == ["x"]
 
 
-async def test_a_client_waits_for_jobs(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_client_waits_for_jobs(virtual_time: None) -> None:
     async with queues() as (cluster, queue, _), connect(cluster) as client:
         done: list[str] = []
 
@@ -249,7 +250,7 @@ async def test_a_client_waits_for_jobs(autojump_clock: trio.testing.MockClock) -
 
 
 async def test_work_is_cancelled_when_another_worker_has_the_job(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with queues() as (_, queue, _):
         await queue.put("x", id="x")
@@ -260,9 +261,7 @@ async def test_work_is_cancelled_when_another_worker_has_the_job(
 
 
 @pytest.mark.parametrize("steps", range(1, 30, 4))
-async def test_a_worker_that_was_cancelled_has_no_job(
-    autojump_clock: trio.testing.MockClock, steps: int
-) -> None:
+async def test_a_worker_that_was_cancelled_has_no_job(virtual_time: None, steps: int) -> None:
     async with queues() as (_, queue, other):
         await queue.put("x")
         job: Job | None = None
@@ -273,9 +272,7 @@ async def test_a_worker_that_was_cancelled_has_no_job(
                 assert (await other.take()).attempt == 1
 
 
-async def test_each_job_is_done_while_nodes_fail(
-    autojump_clock: trio.testing.MockClock, seed: int
-) -> None:
+async def test_each_job_is_done_while_nodes_fail(virtual_time: None, seed: int) -> None:
     put: set[str] = set()
     done: set[str] = set()
     newest: dict[str, int] = {}

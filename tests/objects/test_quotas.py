@@ -196,7 +196,7 @@ async def test_what_a_map_retains_for_watchers_is_bounded(wrap: Any) -> None:
 
 
 async def test_a_quota_holds_for_clients_and_after_restarts(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     with trio.fail_after(300):
         async with running_cluster(machine=Map) as cluster, connect(cluster) as client:

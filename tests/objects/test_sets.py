@@ -81,7 +81,7 @@ async def collect(client: Client) -> None:
     [(Counter, count, counter_model, 0), (Set, collect, set_model, frozenset())],
 )
 async def test_under_faults(
-    autojump_clock: trio.testing.MockClock, kind: Any, use: Any, model: Any, initial: Any
+    virtual_time: None, kind: Any, use: Any, model: Any, initial: Any
 ) -> None:
     with trio.fail_after(1000):
         async with running_objects(kind, seed=1) as cluster:

@@ -26,7 +26,7 @@ class Register(Replicated):
 
 
 async def test_a_stale_query_sees_the_awaited_change(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     with trio.fail_after(100):
         async with running_objects(Register, seed=1) as cluster, trio.open_nursery() as nursery:
@@ -57,7 +57,7 @@ async def test_a_stale_query_sees_the_awaited_change(
 
 
 async def test_wait_change_fails_when_the_replica_stops(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     with trio.fail_after(100):
         async with running_objects(Register, seed=1) as cluster:
@@ -72,16 +72,14 @@ async def test_wait_change_fails_when_the_replica_stops(
 
 
 @pytest.mark.parametrize("after", [-1, None, 1.0, True])
-async def test_an_invalid_index_is_rejected(
-    autojump_clock: trio.testing.MockClock, after: object
-) -> None:
+async def test_an_invalid_index_is_rejected(virtual_time: None, after: object) -> None:
     async with running_objects(Register, seed=1) as cluster:
         with pytest.raises(ConfigError, match="a log index must be a non-negative integer"):
             await cluster.object(1).wait_change(after)
 
 
 async def test_a_clients_wait_outlasts_its_timeout_and_node_failures(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     with trio.fail_after(1000):
         async with (

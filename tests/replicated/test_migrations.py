@@ -218,7 +218,7 @@ def test_invalid_migrations_are_rejected() -> None:
             def _change(self) -> None: ...
 
 
-async def test_a_rolling_upgrade_with_clients(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_rolling_upgrade_with_clients(virtual_time: None) -> None:
     first, third = (type("Bank", (kind,), {}) for kind in (Bank1, Bank3))  # clients check the name
     with trio.fail_after(600):
         async with running_cluster(machine=first) as cluster, connect(cluster) as client:

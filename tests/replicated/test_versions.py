@@ -259,7 +259,7 @@ def _all_follow(leader: SimNode, cluster: Cluster) -> bool:
     )
 
 
-async def test_a_rolling_upgrade_node_by_node(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_rolling_upgrade_node_by_node(virtual_time: None) -> None:
     with trio.fail_after(300):
         async with trio.open_nursery() as nursery:
             cluster = Cluster(nursery, machine=Ledger)  # type: ignore[arg-type]  # any state machine works
@@ -293,7 +293,7 @@ async def test_a_rolling_upgrade_node_by_node(autojump_clock: trio.testing.MockC
 
 
 async def test_an_outdated_node_stops_the_group_and_resumes_with_newer_code(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     with trio.fail_after(300):
         async with trio.open_nursery() as nursery:

@@ -34,7 +34,7 @@ class Broad(Journal):
 
 
 async def test_retrying_a_command_that_raised_a_library_error_keeps_the_group_running(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(machine=Broad) as cluster:
         with trio.fail_after(60):
@@ -135,7 +135,7 @@ class TestNumbers:
         assert group.asked == [(1, 0, b"y")]
 
     async def test_resuming_an_invalid_session_is_rejected(
-        self, number: Any, autojump_clock: trio.testing.MockClock
+        self, number: Any, virtual_time: None
     ) -> None:
         async with running_cluster(nodes=1) as cluster:
             for session_id, next_sequence in ((number, 1), (1, number)):

@@ -7,7 +7,6 @@ from typing import Any
 
 import attrs
 import pytest
-import trio.testing
 
 from tests.storage import plain_storage
 from tests.storage.plain_storage import LogState, MemoryGroup, MemorySnapshots, PlainStorage
@@ -496,7 +495,7 @@ def reads_what_replaced_it(patch: Patch) -> None:
     "defect, test", [(name, test) for name, (_, tests) in DEFECTS.items() for test in tests]
 )
 async def test_suite_detects_injected_bug(
-    defect: str, test: str, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
+    defect: str, test: str, monkeypatch: pytest.MonkeyPatch, virtual_time: None
 ) -> None:
     DEFECTS[defect][0](monkeypatch)
     Broken.seeds = range(1, 12)

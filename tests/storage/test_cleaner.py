@@ -509,9 +509,7 @@ async def test_no_file_is_deleted_while_a_group_is_corrupt(disk: SimulatedDisk) 
         assert log_files(disk) == [before[-1] + 4], "is_repaired"
 
 
-async def test_corrupt_entries_are_not_moved(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_corrupt_entries_are_not_moved(disk: SimulatedDisk, virtual_time: None) -> None:
     """The groups keep running, the file is kept, and the error names it."""
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
@@ -540,7 +538,7 @@ async def test_corrupt_entries_are_not_moved(
 
 @pytest.mark.parametrize("verb", ["mkdir", "create", "write", "sync", "rename", "sync_directory"])
 async def test_failed_move_keeps_the_file_and_is_retried(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock, verb: str
+    disk: SimulatedDisk, virtual_time: None, verb: str
 ) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
     tries: list[float] = []
@@ -573,7 +571,7 @@ async def test_failed_move_keeps_the_file_and_is_retried(
 
 
 async def test_full_disk_blocks_moves_but_not_deletions(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
+    disk: SimulatedDisk, virtual_time: None
 ) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192, space_poll_interval=5.0)
     async with serving(storage):
@@ -592,9 +590,7 @@ async def test_full_disk_blocks_moves_but_not_deletions(
         assert log_files(disk) == [5], "what a compaction frees needs no space"
 
 
-async def test_moving_waits_while_the_log_is_full(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_moving_waits_while_the_log_is_full(disk: SimulatedDisk, virtual_time: None) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192, space_poll_interval=0.5)
     async with serving(storage):
         one, two = await start_group(storage, G1), await start_group(storage, G2)
@@ -619,7 +615,7 @@ async def test_moving_waits_while_the_log_is_full(
 
 @pytest.mark.parametrize("part", ["snapshots", "logs"])
 async def test_failed_pruning_is_retried(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock, part: str
+    disk: SimulatedDisk, virtual_time: None, part: str
 ) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
@@ -639,7 +635,7 @@ async def test_failed_pruning_is_retried(
 
 
 async def test_undeletable_directory_does_not_block_moves(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
+    disk: SimulatedDisk, virtual_time: None
 ) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
@@ -664,7 +660,7 @@ async def test_undeletable_directory_does_not_block_moves(
 
 @pytest.mark.parametrize("verb", ["mkdir", "create", "write", "sync", "rename", "sync_directory"])
 async def test_entries_are_rewritten_when_the_segment_file_fails(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock, verb: str
+    disk: SimulatedDisk, virtual_time: None, verb: str
 ) -> None:
     """The shared log is still cleaned, and segment files are used again once writable."""
     storage = wal(disk.mount(), max_log_file_size=1 << 16)
@@ -716,7 +712,7 @@ async def test_fallback_rewrite_is_done_in_chunks(
 
 
 async def test_group_failing_during_a_move_does_not_block_others(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
+    disk: SimulatedDisk, virtual_time: None
 ) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
@@ -743,7 +739,7 @@ async def test_group_failing_during_a_move_does_not_block_others(
 
 
 async def test_an_unsynced_install_does_not_take_synced_entries_away(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
+    disk: SimulatedDisk, virtual_time: None
 ) -> None:
     storage = wal(disk.mount(), max_log_file_size=1 << 16, sync_on_write=False)
     log = entries(G1, 1, 41, payload=bytes(1000))
@@ -768,7 +764,7 @@ async def test_an_unsynced_install_does_not_take_synced_entries_away(
 
 @pytest.mark.parametrize("is_under_way", [False, True])
 async def test_cleaner_frees_a_full_disk_without_sync_on_write(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock, is_under_way: bool
+    disk: SimulatedDisk, virtual_time: None, is_under_way: bool
 ) -> None:
     """The cleaner frees space although its sync point cannot be written.
 
@@ -795,9 +791,7 @@ async def test_cleaner_frees_a_full_disk_without_sync_on_write(
         assert len(log_files(disk)) <= 2
 
 
-async def test_cleaner_does_not_touch_a_failed_log(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_cleaner_does_not_touch_a_failed_log(disk: SimulatedDisk, virtual_time: None) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
         one, two = await start_group(storage, G1), await start_group(storage, G2)
@@ -822,7 +816,7 @@ async def test_cleaner_does_not_touch_a_failed_log(
     ("verb", "part"), [("remove", LOG), ("sync", "group-1/logs"), ("list", "group-2")]
 )
 async def test_hung_step_is_abandoned_at_shutdown(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock, verb: str, part: str
+    disk: SimulatedDisk, virtual_time: None, verb: str, part: str
 ) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192, shutdown_write_timeout=5.0)
     await storage.open(1, "demo")
@@ -845,9 +839,7 @@ async def test_hung_step_is_abandoned_at_shutdown(
     assert (await found_on(disk))[1].entries == entries(G1, 1, 7, payload=bytes(600))
 
 
-async def test_a_slow_step_is_finished_at_shutdown(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_a_slow_step_is_finished_at_shutdown(disk: SimulatedDisk, virtual_time: None) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192, shutdown_write_timeout=5.0)
     await storage.open(1, "demo")
     async with trio.open_nursery() as nursery:
@@ -1003,7 +995,7 @@ async def test_harness_detects_a_file_deleted_too_early(
 
 @pytest.mark.parametrize("is_planted", [False, True])
 async def test_harness_detects_truncated_entries_that_reappear(
-    monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock, is_planted: bool
+    monkeypatch: pytest.MonkeyPatch, virtual_time: None, is_planted: bool
 ) -> None:
     """Injected bug: rewriting entries adds them to the log, instead of only relocating them."""
 

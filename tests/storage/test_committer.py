@@ -195,7 +195,7 @@ async def test_has_room_until_queue_exceeds_queue_bytes_max(disk: SimulatedDisk)
 
 
 async def test_sync_age_is_the_age_of_the_batch_in_flight(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
+    disk: SimulatedDisk, virtual_time: None
 ) -> None:
     storage = wal(disk.mount())
     async with serving(storage):
@@ -331,7 +331,7 @@ async def test_error_while_creating_a_file_poisons_the_log(disk: SimulatedDisk, 
 
 @pytest.mark.parametrize("room", [0, 1, 63, 64, 500, 512, 513, 1024, 1100, 1535])
 async def test_ST_6_full_disk_is_recoverable(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock, room: int
+    disk: SimulatedDisk, virtual_time: None, room: int
 ) -> None:
     storage = wal(disk.mount(), space_poll_interval=2.0)
     async with serving(storage):
@@ -368,7 +368,7 @@ async def test_ST_6_full_disk_is_recoverable(
 @pytest.mark.parametrize("verb", ["write", "create", "rename"])
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT])
 async def test_ST_6_no_space_for_a_new_file(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock, verb: str, number: int
+    disk: SimulatedDisk, virtual_time: None, verb: str, number: int
 ) -> None:
     storage = wal(disk.mount(), max_log_file_size=4096)
     async with serving(storage):
@@ -403,7 +403,7 @@ async def test_ST_6_truncation_that_cannot_be_synced_poisons_the_log(disk: Simul
 
 
 async def test_ST_6_a_crash_while_the_disk_is_full_loses_nothing_confirmed(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
+    disk: SimulatedDisk, virtual_time: None
 ) -> None:
     storage = wal(disk.mount())
     async with serving(storage):
@@ -460,7 +460,7 @@ async def test_ST_8_name_of_a_new_file_is_durable_before_its_first_batch(
 
 
 async def test_a_cancelled_committer_waits_for_its_write(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
+    disk: SimulatedDisk, virtual_time: None
 ) -> None:
     storage = wal(disk.mount(), shutdown_write_timeout=5.0)
     await storage.open(1, "demo")
@@ -501,9 +501,7 @@ async def test_a_committer_under_steady_load_can_be_cancelled(disk: SimulatedDis
     assert index < 25
 
 
-async def test_hung_write_is_abandoned_at_shutdown(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_hung_write_is_abandoned_at_shutdown(disk: SimulatedDisk, virtual_time: None) -> None:
     storage = wal(disk.mount(), shutdown_write_timeout=5.0)
     await storage.open(1, "demo")
     outcome: list[BaseException] = []
@@ -561,7 +559,7 @@ async def test_closing_works_while_cancelled(disk: SimulatedDisk) -> None:
 
 
 async def test_a_cancelled_open_releases_the_directory(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
+    disk: SimulatedDisk, virtual_time: None
 ) -> None:
     for verb in (
         "lock",

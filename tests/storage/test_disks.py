@@ -279,7 +279,7 @@ async def test_a_dead_process_has_no_effect() -> None:
 
 
 async def test_call_in_flight_during_a_power_failure_has_no_further_effect(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     disk = SimulatedDisk(random.Random(0), write_seconds=5.0, sync_seconds=5.0)
     mount = disk.mount()

@@ -543,7 +543,7 @@ async def test_groups_do_not_wait_for_each_other() -> None:
 
 
 async def test_queueing_time_does_not_count_as_sync_age(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
+    disk: SimulatedDisk, virtual_time: None
 ) -> None:
     """When many groups write at once, the disk is busy but must not be reported as slow or hung."""
     async with serving(storage := on(disk, shutdown_write_timeout=2.0)):
@@ -643,7 +643,7 @@ async def test_write_in_flight_when_another_log_fails_is_not_confirmed(
 
 
 async def test_full_disk_is_reported_once_to_all_groups(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
+    disk: SimulatedDisk, virtual_time: None
 ) -> None:
     async with serving(storage := on(disk)):
         groups = [await start_group(storage, key) for key in (ONE, TWO, THREE)]

@@ -299,9 +299,7 @@ async def test_a_new_incarnation_finds_nothing_of_the_old_one(disk: SimulatedDis
     assert is_gone(disk)
 
 
-async def test_failed_removal_is_retried(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_failed_removal_is_retried(disk: SimulatedDisk, virtual_time: None) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
         await furnish(disk, storage)
@@ -514,7 +512,7 @@ async def test_replica_number_does_not_apply_to_another_incarnation(
 
 @pytest.mark.parametrize("touched", [True, False])
 async def test_group_is_unavailable_once_its_removal_is_queued(
-    disk: SimulatedDisk, touched: bool, autojump_clock: trio.testing.MockClock
+    disk: SimulatedDisk, touched: bool, virtual_time: None
 ) -> None:
     """Nothing may be written after the tombstone."""
     async with serving(storage := wal(disk.mount())):

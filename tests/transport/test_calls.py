@@ -140,7 +140,7 @@ async def calling(seconds: float = 300, **options: Any) -> AsyncIterator[Connect
             yield connection
 
 
-async def test_responses_arrive_in_any_order(autojump_clock: object, office: Office) -> None:
+async def test_responses_arrive_in_any_order(virtual_time: None, office: Office) -> None:
     answers: list[Any] = []
 
     async def ask(key: int) -> None:
@@ -160,7 +160,7 @@ async def test_responses_arrive_in_any_order(autojump_clock: object, office: Off
 
 
 async def test_an_error_ends_its_own_call_only(
-    autojump_clock: object, office: Office, caplog: pytest.LogCaptureFixture
+    virtual_time: None, office: Office, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with calling() as connection, trio.open_nursery() as nursery:
         nursery.start_soon(connection.call, "block", "x")
@@ -178,7 +178,7 @@ async def test_an_error_ends_its_own_call_only(
     assert caplog.records[0].exc_info is not None
 
 
-async def test_a_cancelled_call_ends_its_work(autojump_clock: object, office: Office) -> None:
+async def test_a_cancelled_call_ends_its_work(virtual_time: None, office: Office) -> None:
     async with calling() as connection:
         with trio.move_on_after(1):
             await connection.call("block", "x")
@@ -188,7 +188,7 @@ async def test_a_cancelled_call_ends_its_work(autojump_clock: object, office: Of
         assert await connection.call("echo", 1) == 1
 
 
-async def test_response_may_race_with_cancellation(autojump_clock: object, office: Office) -> None:
+async def test_response_may_race_with_cancellation(virtual_time: None, office: Office) -> None:
     async with calling() as connection:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(connection.call, "block", "x")
@@ -202,7 +202,7 @@ async def test_response_may_race_with_cancellation(autojump_clock: object, offic
 
 
 async def test_the_node_ends_its_work_when_the_caller_is_gone(
-    autojump_clock: object, office: Office
+    virtual_time: None, office: Office
 ) -> None:
     async def program() -> None:
         async with calling() as connection, trio.open_nursery() as calls:
@@ -220,7 +220,7 @@ async def test_the_node_ends_its_work_when_the_caller_is_gone(
 
 
 async def test_exception_in_the_block_propagates_unwrapped(
-    autojump_clock: object, office: Office
+    virtual_time: None, office: Office
 ) -> None:
     with pytest.raises(KeyError, match="the program"):
         async with calling():
@@ -239,7 +239,7 @@ async def test_exception_in_the_block_propagates_unwrapped(
     ids=["closed", "in the middle of a frame", "garbage", "a question", "flow-control window"],
 )
 async def test_a_lost_connection_fails_the_calls_at_once(
-    autojump_clock: object, office: Office, last_words: bytes, is_closed: bool
+    virtual_time: None, office: Office, last_words: bytes, is_closed: bool
 ) -> None:
     errors: list[Exception] = []
 
@@ -266,7 +266,7 @@ async def test_a_lost_connection_fails_the_calls_at_once(
             await connection.call("echo", 1)
 
 
-async def test_unresponsive_node_counts_as_lost(autojump_clock: object, office: Office) -> None:
+async def test_unresponsive_node_counts_as_lost(virtual_time: None, office: Office) -> None:
     config = TcpTransportConfig(read_timeout=30, ping_interval=10)
     async with calling(3000, config=config) as connection:
         await trio.sleep(1000)  # pings keep an idle connection
@@ -287,7 +287,7 @@ def lose_what_is_sent(end: Any) -> None:
     end.send_stream.send_all_hook, end.send_stream.close_hook = swallow, None
 
 
-async def test_a_stream_arrives_part_by_part(autojump_clock: object, office: Office) -> None:
+async def test_a_stream_arrives_part_by_part(virtual_time: None, office: Office) -> None:
     async with calling() as connection, connection.stream("stream", 100, 300) as parts:
         assert [part async for part in parts] == [bytes([n]) * 300 for n in range(100)]
         assert [part async for part in parts] == []
@@ -295,9 +295,7 @@ async def test_a_stream_arrives_part_by_part(autojump_clock: object, office: Off
             assert [part async for part in empty] == [b"", b""]
 
 
-async def test_stream_is_flow_controlled_by_the_client(
-    autojump_clock: object, office: Office
-) -> None:
+async def test_stream_is_flow_controlled_by_the_client(virtual_time: None, office: Office) -> None:
     async with calling() as connection:
         async with connection.stream("stream", 1000) as parts:
             await wait_all_tasks_blocked()
@@ -312,9 +310,7 @@ async def test_stream_is_flow_controlled_by_the_client(
         assert office.desk.cancelled == [1000]
 
 
-async def test_stream_error_is_raised_after_its_parts(
-    autojump_clock: object, office: Office
-) -> None:
+async def test_stream_error_is_raised_after_its_parts(virtual_time: None, office: Office) -> None:
     async with calling() as connection, connection.stream("stream", 3, 1, "no more") as parts:
         seen = []
         with pytest.raises(BusyError, match="no more"):
@@ -324,7 +320,7 @@ async def test_stream_error_is_raised_after_its_parts(
 
 
 async def test_one_client_gets_at_most_a_quarter_of_the_request_slots(
-    autojump_clock: object, office: Office
+    virtual_time: None, office: Office
 ) -> None:
     async with calling() as one, calling() as two, trio.open_nursery() as nursery:
         for key in range(4):
@@ -339,7 +335,7 @@ async def test_one_client_gets_at_most_a_quarter_of_the_request_slots(
         nursery.cancel_scope.cancel()
 
 
-async def test_all_callers_together_are_bounded(autojump_clock: object, office: Office) -> None:
+async def test_all_callers_together_are_bounded(virtual_time: None, office: Office) -> None:
     async with AsyncExitStack() as stack:
         *others, last = [await stack.enter_async_context(calling()) for _ in range(5)]
         async with trio.open_nursery() as nursery:
@@ -352,7 +348,7 @@ async def test_all_callers_together_are_bounded(autojump_clock: object, office: 
             nursery.cancel_scope.cancel()
 
 
-async def test_bytes_in_flight_are_bounded(autojump_clock: object, office: Office) -> None:
+async def test_bytes_in_flight_are_bounded(virtual_time: None, office: Office) -> None:
     async with calling() as connection, trio.open_nursery() as nursery:
         # A single request may exceed the client's share.
         assert len(await connection.call("echo", bytes(400_000))) == 400_000
@@ -365,7 +361,7 @@ async def test_bytes_in_flight_are_bounded(autojump_clock: object, office: Offic
 
 
 async def test_pending_stream_parts_count_as_bytes_in_flight(
-    autojump_clock: object, office: Office
+    virtual_time: None, office: Office
 ) -> None:
     async with calling() as connection:
         async with connection.stream("stream", 20, 200_000):
@@ -377,7 +373,7 @@ async def test_pending_stream_parts_count_as_bytes_in_flight(
 
 
 async def test_queued_group_responses_are_bounded(
-    autojump_clock: object, office: Office, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replies: list[Reply] = []
     monkeypatch.setattr(office.desk, "ask", lambda _caller, _request, reply: replies.append(reply))
@@ -398,7 +394,7 @@ async def test_queued_group_responses_are_bounded(
 
 
 async def test_oversized_request_or_result_error_names_the_limit(
-    autojump_clock: object, office: Office
+    virtual_time: None, office: Office
 ) -> None:
     limit = office.server._config.frame_bytes_max
     async with calling() as connection:
@@ -415,7 +411,7 @@ async def test_oversized_request_or_result_error_names_the_limit(
 
 
 async def test_client_that_does_not_read_is_disconnected(
-    autojump_clock: object, office: Office
+    virtual_time: None, office: Office
 ) -> None:
     office.make_pair = trio.testing.lockstep_stream_pair
     office.server._config = RpcServerConfig(read_timeout=300, write_timeout=30)
@@ -457,7 +453,7 @@ async def raw(office: Office, **fields: Any) -> Any:
     ids=["length", "head", "answer", "number", "cut"],
 )
 async def test_client_that_violates_the_protocol_is_disconnected(
-    autojump_clock: object,
+    virtual_time: None,
     office: Office,
     frames: list[bytes],
     reason: str,
@@ -475,7 +471,7 @@ async def test_client_that_violates_the_protocol_is_disconnected(
         assert await connection.call("echo", 1) == 1
 
 
-async def test_late_ack_or_cancel_is_ignored(autojump_clock: object, office: Office) -> None:
+async def test_late_ack_or_cancel_is_ignored(virtual_time: None, office: Office) -> None:
     caller = await raw(office)
     await caller.send_all(encode_call(Taken(7, 1)) + encode_call(Cancel(8)))
     await caller.send_all(encode_call(Request(9, "echo", [5])))
@@ -484,7 +480,7 @@ async def test_late_ack_or_cancel_is_ignored(autojump_clock: object, office: Off
     assert decode_call(frames.next_frame() or b"") == Answer(9, 5)
 
 
-async def test_silent_client_is_disconnected(autojump_clock: object, office: Office) -> None:
+async def test_silent_client_is_disconnected(virtual_time: None, office: Office) -> None:
     await raw(office)
     assert office.server.statistics().clients == 1
     await trio.sleep(31)
@@ -500,7 +496,7 @@ async def test_silent_client_is_disconnected(autojump_clock: object, office: Off
     ids=["calls", "asks"],
 )
 async def test_flood_does_not_starve_other_clients(
-    make: Any, count: int, most: int, autojump_clock: object, office: Office
+    make: Any, count: int, most: int, virtual_time: None, office: Office
 ) -> None:
     office.server._config = RpcServerConfig(client_requests_max=4 * count)
     flood = await raw(office)
@@ -515,9 +511,7 @@ async def test_flood_does_not_starve_other_clients(
 # --- the handshake --------------------------------------------------------------------------------
 
 
-async def test_client_of_another_cluster_is_rejected(
-    autojump_clock: object, office: Office
-) -> None:
+async def test_client_of_another_cluster_is_rejected(virtual_time: None, office: Office) -> None:
     with pytest.raises(TransportError, match="is in cluster 'other', but this node") as caught:
         async with calling(cluster_id="other"):
             pass
@@ -526,7 +520,7 @@ async def test_client_of_another_cluster_is_rejected(
 
 
 async def test_only_local_clients_may_omit_the_cluster_id(
-    autojump_clock: object, office: Office
+    virtual_time: None, office: Office
 ) -> None:
     async with calling():
         pass
@@ -539,7 +533,7 @@ async def test_only_local_clients_may_omit_the_cluster_id(
     assert office.desk.callers == [Caller(ELSEWHERE)]
 
 
-async def test_client_slots_are_bounded(autojump_clock: object, office: Office) -> None:
+async def test_client_slots_are_bounded(virtual_time: None, office: Office) -> None:
     office.server._config = RpcServerConfig(clients_max=1)
     async with calling():
         with pytest.raises(TransportError, match="all 1 client slots are in use") as caught:
@@ -551,9 +545,7 @@ async def test_client_slots_are_bounded(autojump_clock: object, office: Office) 
         pass
 
 
-async def test_node_without_a_service_rejects_clients(
-    autojump_clock: object, office: Office
-) -> None:
+async def test_node_without_a_service_rejects_clients(virtual_time: None, office: Office) -> None:
     office.service = None  # type: ignore[assignment]  # a transport without a node
     with pytest.raises(TransportError, match="does not accept clients") as caught:
         async with calling():
@@ -562,7 +554,7 @@ async def test_node_without_a_service_rejects_clients(
 
 
 async def test_older_node_rejects_clients_cleanly(
-    autojump_clock: object,
+    virtual_time: None,
     office: Office,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -595,7 +587,7 @@ HELLO_FRAME = encode_frame([encode_hello(Hello("", 0, 0, NO_STORE, 0, CLIENT))])
     ids=["http", "closed", "silent"],
 )
 async def test_connecting_to_a_non_node_gives_a_specific_error(
-    autojump_clock: object,
+    virtual_time: None,
     office: Office,
     monkeypatch: pytest.MonkeyPatch,
     answer: bytes | None,
@@ -620,7 +612,7 @@ async def test_connecting_to_a_non_node_gives_a_specific_error(
 
 
 async def test_unresponsive_host_is_reported_as_away(
-    autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The connection is not refused: there is no response at all."""
 
@@ -676,9 +668,7 @@ class CancelAt(trio.abc.Instrument):
             trio.lowlevel.current_trio_token().run_sync_soon(self.scope.cancel)
 
 
-async def test_cancellation_at_any_step_leaks_nothing(
-    autojump_clock: object, office: Office
-) -> None:
+async def test_cancellation_at_any_step_leaks_nothing(virtual_time: None, office: Office) -> None:
     async def use() -> None:
         async with calling() as connection, connection.stream("stream", 10) as parts:
             assert await connection.call("echo", 1) == 1

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
-from trio.testing import MockClock, lockstep_stream_pair, wait_all_tasks_blocked
+from trio.testing import lockstep_stream_pair, wait_all_tasks_blocked
 
 from tests.transport.kit import FakeReceiver, vote
 from tests.wire.samples import encode_messages
@@ -81,7 +81,7 @@ async def blocked_link() -> AsyncIterator[Link]:
             link.scope.cancel()
 
 
-async def test_full_channel_stops_the_reader_and_drops_nothing(autojump_clock: MockClock) -> None:
+async def test_full_channel_stops_the_reader_and_drops_nothing(virtual_time: None) -> None:
     async with blocked_link() as link:
         await link.write(frame(1), frame(2))
         with trio.move_on_after(1) as third:

@@ -20,6 +20,7 @@ import trio
 import trio.testing
 
 from tests.children import needs_proc, open_here, open_in_child
+from tests.clocks import jump
 from tests.transport.kit import (
     LOCAL,
     Caller,
@@ -152,12 +153,12 @@ async def connection(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_ping_waits_for_the_rest_of_a_frame(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_ping_waits_for_the_rest_of_a_frame(virtual_time: None) -> None:
     config = TcpTransportConfig(ping_interval=10)
     async with connection(lambda stream: stream, config) as (outbox, send_round, theirs):
         reader, bodies = FrameReader(1 << 23), list[bytes]()
         # As if the ping were due in the same pass of the event loop.
-        autojump_clock.jump(10)
+        jump(10)
         send_round.is_active = True
         outbox.put([append(1, 2, size=100_000)])
         send_round.end(at_once=True)

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import wait_all_tasks_blocked
 
 from tests.transport.kit import LOCAL, Cable, Node, append, identity, pulse, vote
 from trioraft._types import GroupKey
@@ -49,7 +49,7 @@ async def wired(
         nursery.cancel_scope.cancel()
 
 
-async def test_pings_keep_idle_connections_open(autojump_clock: MockClock) -> None:
+async def test_pings_keep_idle_connections_open(virtual_time: None) -> None:
     async with wired() as (one, _two, _):
         await trio.sleep(3600)
         assert (one.peer(2).connects, one.peer(2).connected_lanes) == (2, 2)
@@ -58,7 +58,7 @@ async def test_pings_keep_idle_connections_open(autojump_clock: MockClock) -> No
         assert one.peer(2).frames_received == asked
 
 
-async def test_busy_connections_are_pinged_too(autojump_clock: MockClock) -> None:
+async def test_busy_connections_are_pinged_too(virtual_time: None) -> None:
     """Heartbeats never pause or fill the socket buffer, so only a ping detects a dead peer."""
     async with wired(TcpTransportConfig(ping_interval=2)) as (one, two, _):
         for sequence in range(1, 201):
@@ -69,7 +69,7 @@ async def test_busy_connections_are_pinged_too(autojump_clock: MockClock) -> Non
 
 
 async def test_half_open_peer_is_noticed_within_read_timeout_of_a_ping(
-    autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
+    virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with wired(TcpTransportConfig(ping_interval=5, read_timeout=7)) as (one, _two, cable):
         cable.lose_what_is_sent()
@@ -87,7 +87,7 @@ async def test_half_open_peer_is_noticed_within_read_timeout_of_a_ping(
         assert one.peer(2).connected_lanes == 0
 
 
-async def test_reader_closes_after_read_timeout_of_silence(autojump_clock: MockClock) -> None:
+async def test_reader_closes_after_read_timeout_of_silence(virtual_time: None) -> None:
     async with wired(
         TcpTransportConfig(ping_interval=20),
         server=RpcServerConfig(bind_addr="127.0.0.1:0", read_timeout=8),
@@ -104,7 +104,7 @@ async def test_reader_closes_after_read_timeout_of_silence(autojump_clock: MockC
         assert one.receiver.unreachable_peers == [2]
 
 
-async def test_peer_that_sends_unsolicited_data_is_disconnected(autojump_clock: MockClock) -> None:
+async def test_peer_that_sends_unsolicited_data_is_disconnected(virtual_time: None) -> None:
     async with wired() as (one, _two, cable):
         await cable.ends[0][1].send_all(PING)
         await trio.sleep(0.001)
@@ -112,7 +112,7 @@ async def test_peer_that_sends_unsolicited_data_is_disconnected(autojump_clock: 
 
 
 async def test_write_timeout_ends_a_peer_that_pings_and_never_reads(
-    autojump_clock: MockClock,
+    virtual_time: None,
 ) -> None:
     node = Node(identity(2), server=RpcServerConfig(bind_addr="127.0.0.1:0", write_timeout=3))
     async with trio.open_nursery() as nursery:
@@ -133,7 +133,7 @@ async def test_write_timeout_ends_a_peer_that_pings_and_never_reads(
     "answer, reason", [(b"\x01", "the response to a ping is not a pong"), (b"", "frame of 0 bytes")]
 )
 async def test_wrong_response_to_a_ping_ends_the_connection(
-    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, answer: bytes, reason: str
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch, answer: bytes, reason: str
 ) -> None:
     monkeypatch.setattr("trioraft.transport._inbound.PONG", encode_frame([answer]))
     async with wired() as (one, _two, _):
@@ -142,7 +142,7 @@ async def test_wrong_response_to_a_ping_ends_the_connection(
 
 
 async def test_peer_that_closes_instead_of_responding_to_a_ping(
-    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail(self: InboundReader) -> None:
         raise trio.BrokenResourceError
@@ -154,7 +154,7 @@ async def test_peer_that_closes_instead_of_responding_to_a_ping(
 
 
 async def test_deadline_of_an_earlier_frame_does_not_end_an_idle_connection(
-    autojump_clock: MockClock,
+    virtual_time: None,
 ) -> None:
     async with wired(TcpTransportConfig(write_timeout=1)) as (one, two, _):
         one.transport.send_vote(2, [vote(1, 2)])
@@ -164,7 +164,7 @@ async def test_deadline_of_an_earlier_frame_does_not_end_an_idle_connection(
         assert one.receiver.unreachable_peers == []
 
 
-async def test_connection_that_breaks_in_a_write(autojump_clock: MockClock) -> None:
+async def test_connection_that_breaks_in_a_write(virtual_time: None) -> None:
     async with wired() as (one, _two, cable):
 
         async def fail() -> None:
@@ -178,7 +178,7 @@ async def test_connection_that_breaks_in_a_write(autojump_clock: MockClock) -> N
 
 
 async def test_unencodable_heartbeat_is_dropped_alone(
-    autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
+    virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with wired() as (one, two, _):
         huge = pulse(1)
@@ -191,7 +191,7 @@ async def test_unencodable_heartbeat_is_dropped_alone(
         assert "node heartbeat to node 2 that cannot be sent" in caplog.text
 
 
-async def test_TP_14_peer_that_is_down_for_an_hour(autojump_clock: MockClock) -> None:
+async def test_TP_14_peer_that_is_down_for_an_hour(virtual_time: None) -> None:
     """Attempts are bounded and jittered, memory is flat, and it reconnects within two seconds."""
     async with wired(is_up=False) as (one, two, cable):
         before = 0
@@ -221,7 +221,7 @@ async def test_TP_14_peer_that_is_down_for_an_hour(autojump_clock: MockClock) ->
         assert two.receiver.envelopes == []
 
 
-async def test_retry_now_ends_a_wait(autojump_clock: MockClock) -> None:
+async def test_retry_now_ends_a_wait(virtual_time: None) -> None:
     async with wired(TcpTransportConfig(backoff_max=60, backoff_min=60), is_up=False) as (
         one,
         _two,
@@ -239,7 +239,7 @@ async def test_retry_now_ends_a_wait(autojump_clock: MockClock) -> None:
 
 
 async def test_retry_now_resets_the_backoff(
-    autojump_clock: MockClock,
+    virtual_time: None,
 ) -> None:
     async with wired(TcpTransportConfig(backoff_min=0.1, backoff_max=100), is_up=False) as (
         one,
@@ -254,7 +254,7 @@ async def test_retry_now_resets_the_backoff(
 
 
 async def test_rejected_dialer_backs_off_despite_retry_now(
-    autojump_clock: MockClock,
+    virtual_time: None,
 ) -> None:
     async with wired(is_up=False) as (one, two, cable):
         two.receiver.refusal = "wrong-store: no"
@@ -269,7 +269,7 @@ async def test_rejected_dialer_backs_off_despite_retry_now(
 
 
 async def test_peer_that_accepts_and_closes_at_once_is_not_dialled_in_a_tight_loop(
-    autojump_clock: MockClock,
+    virtual_time: None,
 ) -> None:
     async with wired(is_up=False) as (one, two, cable):
         real = two.server.serve_stream
@@ -284,7 +284,7 @@ async def test_peer_that_accepts_and_closes_at_once_is_not_dialled_in_a_tight_lo
         assert len(cable.attempts) <= 2 * 100 / 0.5 + 20
 
 
-async def test_long_lived_connection_resets_the_backoff(autojump_clock: MockClock) -> None:
+async def test_long_lived_connection_resets_the_backoff(virtual_time: None) -> None:
     async with wired(TcpTransportConfig(backoff_min=0.1, backoff_max=50), is_up=False) as (
         one,
         two,
@@ -301,7 +301,7 @@ async def test_long_lived_connection_resets_the_backoff(autojump_clock: MockCloc
         assert (len(cable.attempts) - count, one.peer(2).connected_lanes) == (2, 2)
 
 
-async def test_connect_timeout_covers_the_handshake(autojump_clock: MockClock) -> None:
+async def test_connect_timeout_covers_the_handshake(virtual_time: None) -> None:
     async with wired(TcpTransportConfig(connect_timeout=4, backoff_max=0.1), is_up=False) as (
         one,
         _two,
@@ -332,7 +332,7 @@ def test_backoff_uses_the_given_random_generator() -> None:
     assert draws[0] == draws[1] != draws[2]
 
 
-async def test_wakeup_is_kept_and_has_one_waiter(autojump_clock: MockClock) -> None:
+async def test_wakeup_is_kept_and_has_one_waiter(virtual_time: None) -> None:
     wakeup = Wakeup()
     wakeup.set()
     await wakeup.wait()
@@ -348,7 +348,7 @@ async def test_wakeup_is_kept_and_has_one_waiter(autojump_clock: MockClock) -> N
 
 
 async def test_retry_now_is_rate_limited_for_a_flapping_peer(
-    autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
+    virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A node calls `retry_now` whenever a connection opens, in either direction.
 

@@ -292,9 +292,7 @@ async def tls_pair(one: TlsConfig, two: TlsConfig) -> tuple[TlsStream, TlsStream
     return streams[1], streams[2], below[0]
 
 
-async def test_streams_carry_everything_in_order(
-    mint: Mint, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_streams_carry_everything_in_order(mint: Mint, virtual_time: None) -> None:
     with trio.fail_after(5):
         one, two, _ = await tls_pair(mint.make(1), mint.make(2))
         assert peer_name(one) == PeerName.of_node("test", 2)
@@ -318,9 +316,7 @@ async def test_streams_carry_everything_in_order(
         assert await two.receive_some() == b""
 
 
-async def test_changed_bytes_end_the_stream(
-    mint: Mint, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_changed_bytes_end_the_stream(mint: Mint, virtual_time: None) -> None:
     with trio.fail_after(5):
         one, two, below = await tls_pair(mint.make(1), mint.make(2))
         data = bytearray(one.seal(b"pay 5"))
@@ -333,7 +329,7 @@ async def test_changed_bytes_end_the_stream(
             two.seal(b"more")
 
 
-async def test_handshake_times_out(mint: Mint, autojump_clock: trio.testing.MockClock) -> None:
+async def test_handshake_times_out(mint: Mint, virtual_time: None) -> None:
     ours, theirs = trio.testing.memory_stream_pair()
     began = trio.current_time()
     for begin in (Credentials(mint.make()).client_stream, Credentials(mint.make()).server_stream):
@@ -344,9 +340,7 @@ async def test_handshake_times_out(mint: Mint, autojump_clock: trio.testing.Mock
     assert trio.current_time() - began == pytest.approx(20)
 
 
-async def test_connection_closed_during_the_handshake(
-    mint: Mint, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_connection_closed_during_the_handshake(mint: Mint, virtual_time: None) -> None:
     ours, theirs = trio.testing.memory_stream_pair()
     said = ssl.MemoryBIO()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -361,7 +355,7 @@ async def test_connection_closed_during_the_handshake(
 
 
 async def test_rejected_side_gets_the_reason_when_its_send_fails(
-    mint: Mint, autojump_clock: trio.testing.MockClock
+    mint: Mint, virtual_time: None
 ) -> None:
     """In TLS 1.3, the client finishes its handshake before the server checks its certificate."""
     ours, theirs = trio.testing.memory_stream_pair()
@@ -380,9 +374,7 @@ async def test_rejected_side_gets_the_reason_when_its_send_fails(
             await stream.send_all(b"hello")
 
 
-async def test_other_implementations_of_tls_are_understood(
-    mint: Mint, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_other_implementations_of_tls_are_understood(mint: Mint, virtual_time: None) -> None:
     ours, theirs = trio.testing.memory_stream_pair()
     tls = mint.make("ops")
     context = ssl.create_default_context(cafile=tls.authorities)
@@ -401,9 +393,7 @@ async def test_other_implementations_of_tls_are_understood(
             assert [await stream.receive_some() for _ in range(3)] == [b"hello", b"", b""]
 
 
-async def test_data_after_close_notify_is_ignored(
-    mint: Mint, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_data_after_close_notify_is_ignored(mint: Mint, virtual_time: None) -> None:
     with trio.fail_after(5):
         one, two, below = await tls_pair(mint.make(1), mint.make(2))
         with pytest.raises(ssl.SSLWantReadError):
@@ -412,9 +402,7 @@ async def test_data_after_close_notify_is_ignored(
         assert [await two.receive_some() for _ in range(2)] == [b"", b""]
 
 
-async def test_openssl_error_is_chained_as_the_cause(
-    mint: Mint, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_openssl_error_is_chained_as_the_cause(mint: Mint, virtual_time: None) -> None:
     with pytest.RaisesGroup(TlsError) as caught:
         await tls_pair(mint.make(1), Mint(mint.directory, "other").make(2))
     assert isinstance(caught.value.exceptions[0].__cause__, ssl.SSLCertVerificationError)

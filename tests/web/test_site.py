@@ -21,7 +21,7 @@ TOKEN = "a token of the test"
 DOCS = Path(__file__).parents[2] / "docs" / "monitoring.md"
 
 
-async def test_all_routes_respond(autojump_clock: trio.testing.MockClock) -> None:
+async def test_all_routes_respond(virtual_time: None) -> None:
     async with open_node(groups=3) as manager:
         site = Site(manager)
         for path in ("/", "/page.css", "/page.js", "/icon.svg"):
@@ -95,7 +95,7 @@ async def test_only_web_pages_are_linked() -> None:
 
 
 async def test_metrics_follow_the_conventions_and_are_documented(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=5) as cluster:
         leader = await cluster.leader()
@@ -112,7 +112,7 @@ async def test_metrics_follow_the_conventions_and_are_documented(
 
 
 async def test_the_number_of_series_does_not_grow_with_the_groups(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     sizes = []
     for groups in (10, 200):
@@ -125,7 +125,7 @@ def numbers_of(piece: bytes) -> list[int]:
     return [int(number) for number in re.findall(rb"^id: \d+-(\d+)$", piece, re.MULTILINE)]
 
 
-async def test_events_resume_from_the_last_event_id(autojump_clock: trio.testing.MockClock) -> None:
+async def test_events_resume_from_the_last_event_id(virtual_time: None) -> None:
     async with open_node(groups=3) as manager:
         site = Site(manager)
         stream = ask(site, "/events").stream
@@ -147,7 +147,7 @@ async def test_events_resume_from_the_last_event_id(autojump_clock: trio.testing
 
 
 async def test_a_reader_gets_the_report_once_a_second(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with open_node() as manager:
         stream = EventStream(Site(manager), "", with_report=True)
@@ -165,7 +165,7 @@ async def test_readers_are_bounded() -> None:
 
 
 async def test_a_node_with_only_single_voter_groups_is_ready_without_peers(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(members=(1,)) as cluster:
         await cluster.crash(2, 3)
@@ -181,7 +181,7 @@ async def test_a_node_with_only_single_voter_groups_is_ready_without_peers(
 
 
 async def test_a_failing_health_monitor_does_not_stop_the_node(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -201,7 +201,7 @@ async def test_a_failing_health_monitor_does_not_stop_the_node(
 
 
 async def test_health_follows_the_disk_and_the_other_nodes(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         leader = await cluster.leader()

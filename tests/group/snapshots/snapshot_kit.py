@@ -414,9 +414,3 @@ def pair(data: bytes | None = None) -> tuple[End, End]:
     leader.core.snapshot = AT
     join(leader, follower)
     return leader, follower
-
-
-async def run_inline(function: Callable[..., Any], *args: Any, **_options: Any) -> Any:
-    """Replace `trio.to_thread.run_sync`, because a mock clock does not wait for threads."""
-    await trio.lowlevel.checkpoint()
-    return function(*args)

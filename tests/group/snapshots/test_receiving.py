@@ -32,7 +32,6 @@ from .snapshot_kit import (
     cut,
     make_file,
     offer,
-    run_inline,
     running,
     sha256_of,
 )
@@ -41,11 +40,6 @@ DATA = make_file()
 OFFER = offer(DATA)
 PIECES = cut(DATA, OFFER)
 NEWER = EntryId(2, 200)
-
-
-@pytest.fixture(autouse=True)
-def _inline(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
 
 
 async def feed(end: End, *pieces: SnapshotPiece) -> None:
@@ -61,7 +55,7 @@ async def settle() -> None:
 
 class TestWhole:
     async def test_a_stream_becomes_a_file_and_one_message_for_the_core(
-        self, autojump_clock: trio.testing.MockClock
+        self, virtual_time: None
     ) -> None:
         end = End(FOLLOWER)
         async with running(end):
@@ -80,7 +74,7 @@ class TestWhole:
             assert_nothing_left(end)
 
     async def test_the_snapshot_is_installed_only_after_its_file_is_committed(
-        self, autojump_clock: trio.testing.MockClock
+        self, virtual_time: None
     ) -> None:
         end = End(FOLLOWER)
         end.files.blocked["commit"] = trio.Event()
@@ -95,9 +89,7 @@ class TestWhole:
             await settle()
             assert end.take_answers() == [("ARRIVED", 0)]
 
-    async def test_a_lost_response_is_repeated(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_a_lost_response_is_repeated(self, virtual_time: None) -> None:
         end = End(FOLLOWER)
         async with running(end):
             await feed(end, *PIECES)
@@ -107,11 +99,7 @@ class TestWhole:
             assert end.take_answers() == [("ARRIVED", 0), ("ARRIVED", 0)]
             assert end.files.calls.count("create") == 1
 
-    async def test_with_real_threads(
-        self, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        monkeypatch.undo()
-        autojump_clock.autojump_threshold = float("inf")
+    async def test_with_real_threads(self, mock_clock: trio.testing.MockClock) -> None:
         end = End(FOLLOWER)
         async with running(end):
             await feed(end, OFFER, *PIECES)
@@ -122,7 +110,7 @@ class TestWhole:
 
 class TestOrder:
     async def test_a_lost_chunk_is_requested_once_and_later_chunks_do_not_block(
-        self, autojump_clock: trio.testing.MockClock
+        self, virtual_time: None
     ) -> None:
         end = End(FOLLOWER)
         async with running(end):
@@ -136,17 +124,13 @@ class TestOrder:
             await settle()
             assert end.take_answers() == [("ARRIVED", 0)]
 
-    async def test_a_second_lost_chunk_is_requested_too(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_a_second_lost_chunk_is_requested_too(self, virtual_time: None) -> None:
         end = End(FOLLOWER)
         async with running(end):
             await feed(end, OFFER, PIECES[0], PIECES[2], PIECES[1], PIECES[3])
             assert end.take_answers()[1:] == [("CONTINUE", PIECE), ("CONTINUE", 2 * PIECE)]
 
-    async def test_duplicate_and_overlapping_chunks_are_ignored(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_duplicate_and_overlapping_chunks_are_ignored(self, virtual_time: None) -> None:
         end = End(FOLLOWER)
         other = cut(DATA, OFFER, size=700)
         async with running(end):
@@ -157,9 +141,7 @@ class TestOrder:
             assert end.files.whole == {AT: DATA}
             assert end.answers[-1] == ("ARRIVED", 0)
 
-    async def test_out_of_order_chunks_are_not_buffered(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_out_of_order_chunks_are_not_buffered(self, virtual_time: None) -> None:
         end = End(FOLLOWER)
         async with running(end), trio.open_nursery() as nursery:
             await feed(end, OFFER)
@@ -177,7 +159,7 @@ class TestOrder:
 
     @pytest.mark.parametrize("number", range(20))
     async def test_any_order_over_several_connections(
-        self, autojump_clock: trio.testing.MockClock, number: int
+        self, virtual_time: None, number: int
     ) -> None:
         """Each connection preserves order, and lost chunks are requested again."""
         chance = random.Random(number)
@@ -204,9 +186,7 @@ class TestOrder:
                     await settle()
             assert end.files.whole == {AT: DATA}
 
-    async def test_a_slow_disk_applies_backpressure(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_a_slow_disk_applies_backpressure(self, virtual_time: None) -> None:
         end = End(FOLLOWER)
         end.files.seconds = 0.1
         async with running(end):
@@ -233,7 +213,7 @@ class TestRefused:
         ],
     )
     async def test_a_misaddressed_or_malformed_chunk_is_dropped(
-        self, autojump_clock: trio.testing.MockClock, changes: dict[str, Any], reason: str
+        self, virtual_time: None, changes: dict[str, Any], reason: str
     ) -> None:
         end = End(FOLLOWER)
         async with running(end):
@@ -242,18 +222,14 @@ class TestRefused:
             assert end.core.dropped == {reason: 1}
             assert (end.replies, end.files.calls, end.events) == ([], [], [])
 
-    async def test_a_chunk_from_a_former_replica_is_dropped(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_a_chunk_from_a_former_replica_is_dropped(self, virtual_time: None) -> None:
         end = End(FOLLOWER)
         end.core.members.add(Member(4, EntryId(1, 9)))
         async with running(end):
             await feed(end, attrs.evolve(OFFER, source=Member(4, EntryId(1, 8))))
             assert end.core.dropped == {"former replica": 1}
 
-    async def test_a_snapshot_from_an_unknown_leader_is_accepted(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_a_snapshot_from_an_unknown_leader_is_accepted(self, virtual_time: None) -> None:
         """The entry that added the leader is in the snapshot, but not in this replica's log."""
         end, stranger = End(FOLLOWER), Member(9, EntryId(2, 90))
         async with running(end):
@@ -271,7 +247,7 @@ class TestRefused:
         ],
     )
     async def test_a_stale_or_implausible_snapshot_goes_to_the_core_and_is_not_stored(
-        self, autojump_clock: trio.testing.MockClock, changes: dict[str, Any]
+        self, virtual_time: None, changes: dict[str, Any]
     ) -> None:
         end = End(FOLLOWER)
         end.core.commit_index = 50
@@ -290,7 +266,7 @@ class TestRefused:
             assert end.files.calls == []
 
     async def test_an_offer_of_the_current_snapshot_does_not_delete_it(
-        self, autojump_clock: trio.testing.MockClock
+        self, virtual_time: None
     ) -> None:
         """The leader offers the snapshot that this replica already has, and that its log needs."""
         end = End(FOLLOWER)
@@ -302,9 +278,7 @@ class TestRefused:
             assert end.files.whole == {AT: DATA}
             assert "remove" not in end.files.calls
 
-    async def test_a_stopped_group_ignores_chunks(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_a_stopped_group_ignores_chunks(self, virtual_time: None) -> None:
         end = End(FOLLOWER)
         async with running(end):
             await end.stop()
@@ -318,7 +292,7 @@ class TestOneAtATime:
         [offer(make_file(NEWER), NEWER), offer(make_file(seed=1), term=TERM + 1, source=Member(3))],
     )
     async def test_a_newer_snapshot_replaces_the_one_in_flight(
-        self, autojump_clock: trio.testing.MockClock, better: SnapshotPiece
+        self, virtual_time: None, better: SnapshotPiece
     ) -> None:
         data = make_file(better.at, seed=1 if better.at == AT else 0)
         end = End(FOLLOWER)
@@ -335,9 +309,7 @@ class TestOneAtATime:
             await settle()
             assert end.files.whole == {better.at: data}
 
-    async def test_a_new_leader_resumes_the_same_snapshot(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_a_new_leader_resumes_the_same_snapshot(self, virtual_time: None) -> None:
         end, later = End(FOLLOWER), Member(3)
         same = attrs.evolve(OFFER, source=later, term=TERM + 1)
         async with running(end):
@@ -353,9 +325,7 @@ class TestOneAtATime:
                 (later, TERM + 1)
             ]
 
-    async def test_two_leaders_of_different_terms_at_once(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_two_leaders_of_different_terms_at_once(self, virtual_time: None) -> None:
         end, later = End(FOLLOWER), make_file(NEWER)
         old, new = PIECES, cut(later, offer(later, NEWER, term=TERM + 1, source=Member(3)))
         async with running(end):
@@ -366,9 +336,7 @@ class TestOneAtATime:
             assert end.files.whole == {NEWER: later}
             assert [message.term for message in end.installs] == [TERM + 1]
 
-    async def test_a_higher_term_ends_the_stream_of_a_lower_one(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_a_higher_term_ends_the_stream_of_a_lower_one(self, virtual_time: None) -> None:
         end = End(FOLLOWER)
         async with running(end):
             await feed(end, OFFER, *PIECES[:3])
@@ -378,9 +346,7 @@ class TestOneAtATime:
             assert set(end.take_answers()) == {("ARRIVED", 0)}
             assert end.files.whole == {}
 
-    async def test_a_term_that_ends_while_the_file_is_synced(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_a_term_that_ends_while_the_file_is_synced(self, virtual_time: None) -> None:
         """The core rejects the snapshot. The file stays, because a local snapshot may be about to
         use the same name.
         """
@@ -398,7 +364,7 @@ class TestOneAtATime:
             assert end.log.events == []
 
     async def test_a_file_that_came_too_late_is_left_to_the_storage(
-        self, autojump_clock: trio.testing.MockClock
+        self, virtual_time: None
     ) -> None:
         end = End(FOLLOWER)
         end.files.blocked["commit"] = trio.Event()
@@ -414,7 +380,7 @@ class TestOneAtATime:
             assert end.take_answers()[-1] == ("CONTINUE", 0)  # ready for another transfer
 
     async def test_a_snapshot_that_is_being_committed_is_not_replaced(
-        self, autojump_clock: trio.testing.MockClock
+        self, virtual_time: None
     ) -> None:
         end = End(FOLLOWER)
         end.files.blocked["commit"] = trio.Event()
@@ -426,9 +392,7 @@ class TestOneAtATime:
             await settle()
             assert end.files.whole == {AT: DATA}
 
-    async def test_a_flood_of_offers_uses_one_slot_and_no_file(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_a_flood_of_offers_uses_one_slot_and_no_file(self, virtual_time: None) -> None:
         end = End(FOLLOWER)
         async with running(end):
             for index in range(100, 200):
@@ -437,7 +401,7 @@ class TestOneAtATime:
             assert end.files.calls == []
 
     async def test_a_flood_of_first_chunks_uses_one_file_at_a_time(
-        self, autojump_clock: trio.testing.MockClock
+        self, virtual_time: None
     ) -> None:
         end = End(FOLLOWER)
         async with running(end):
@@ -447,9 +411,7 @@ class TestOneAtATime:
 
 
 class TestPlaces:
-    async def test_without_a_free_slot_the_response_is_busy(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_without_a_free_slot_the_response_is_busy(self, virtual_time: None) -> None:
         end = End(FOLLOWER)
         end.traffic.streams_max = 0
         async with running(end):
@@ -460,7 +422,7 @@ class TestPlaces:
             assert end.take_answers() == [("CONTINUE", 0)]
 
     async def test_a_stalled_stream_releases_its_slot_but_keeps_its_file(
-        self, autojump_clock: trio.testing.MockClock
+        self, virtual_time: None
     ) -> None:
         end = End(FOLLOWER)
         end.traffic.streams_max = 1
@@ -485,9 +447,7 @@ class TestPlaces:
             await settle()
             assert end.files.whole == {AT: DATA}
 
-    async def test_an_abandoned_stream_is_discarded(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_an_abandoned_stream_is_discarded(self, virtual_time: None) -> None:
         end = End(FOLLOWER)
         async with running(end):
             await feed(end, OFFER, *PIECES[:3])
@@ -498,9 +458,7 @@ class TestPlaces:
             await feed(end, PIECES[3])
             assert end.take_answers() == [("CONTINUE", 0)]
 
-    async def test_any_offer_replaces_a_stalled_stream(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_any_offer_replaces_a_stalled_stream(self, virtual_time: None) -> None:
         end, older = End(FOLLOWER), EntryId(2, 90)
         async with running(end):
             await feed(end, OFFER, PIECES[0])
@@ -509,9 +467,7 @@ class TestPlaces:
             assert end.answers[-1] == ("CONTINUE", 0)
             assert end.files.partial == set()
 
-    async def test_a_restarted_receiver_requests_offset_zero(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_a_restarted_receiver_requests_offset_zero(self, virtual_time: None) -> None:
         end = End(FOLLOWER)
         async with running(end):
             start = trio.current_time()
@@ -526,7 +482,7 @@ class TestPlaces:
 class TestBadFiles:
     @pytest.mark.parametrize("offset", [0, 20, 1500, len(DATA) - 60, len(DATA) - 1])
     async def test_corruption_is_rejected_with_its_offset_and_leaves_no_file(
-        self, autojump_clock: trio.testing.MockClock, offset: int
+        self, virtual_time: None, offset: int
     ) -> None:
         end = End(FOLLOWER)
         damaged = bytearray(DATA)
@@ -553,7 +509,7 @@ class TestBadFiles:
         ],
     )
     async def test_a_snapshot_of_another_group_or_entry_is_rejected(
-        self, autojump_clock: trio.testing.MockClock, data: bytes
+        self, virtual_time: None, data: bytes
     ) -> None:
         end = End(FOLLOWER)
         async with running(end):
@@ -564,9 +520,7 @@ class TestBadFiles:
             assert (end.files.whole, end.installs) == ({}, [])
             assert_nothing_left(end)
 
-    async def test_a_checksum_mismatch_is_rejected(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_a_checksum_mismatch_is_rejected(self, virtual_time: None) -> None:
         end = End(FOLLOWER)
         async with running(end):
             await feed(end, *cut(DATA, attrs.evolve(OFFER, sha256=bytes(32))))
@@ -575,7 +529,7 @@ class TestBadFiles:
             assert end.files.whole == {}
 
     async def test_a_rejected_snapshot_is_not_accepted_again_for_a_while(
-        self, autojump_clock: trio.testing.MockClock
+        self, virtual_time: None
     ) -> None:
         end = End(FOLLOWER)
         bad = attrs.evolve(OFFER, sha256=bytes(32))
@@ -609,7 +563,7 @@ class TestTrouble:
         ],
     )
     async def test_an_error_is_reported_on_both_sides_and_leaves_no_partial_file(
-        self, autojump_clock: trio.testing.MockClock, call: str, error: Exception, answer: str
+        self, virtual_time: None, call: str, error: Exception, answer: str
     ) -> None:
         end = End(FOLLOWER)
         end.files.errors[call] = error
@@ -629,9 +583,7 @@ class TestTrouble:
             await settle()
             assert end.files.whole == {AT: DATA}
 
-    async def test_a_file_that_cannot_be_removed_stops_nothing(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_a_file_that_cannot_be_removed_stops_nothing(self, virtual_time: None) -> None:
         end = End(FOLLOWER)
         end.files.errors |= {"remove": StorageError("removed", "x", "the group was removed")}
         end.files.blocked["commit"] = trio.Event()
@@ -647,7 +599,7 @@ class TestTrouble:
 class TestCancellation:
     @pytest.mark.parametrize("call", ["create", "append", None])
     async def test_a_stream_can_resume_after_its_connection_closes(
-        self, autojump_clock: trio.testing.MockClock, call: str | None
+        self, virtual_time: None, call: str | None
     ) -> None:
         """The connection closes while a chunk waits for the disk, or for an earlier chunk."""
         end = End(FOLLOWER)
@@ -674,7 +626,7 @@ class TestCancellation:
 
     @pytest.mark.parametrize("call", ["create", "append", "commit", "discard", None])
     async def test_stopping_a_group_leaks_no_file_slot_or_task(
-        self, autojump_clock: trio.testing.MockClock, call: str | None
+        self, virtual_time: None, call: str | None
     ) -> None:
         end = End(FOLLOWER)
         if call not in (None, "discard"):
@@ -690,9 +642,7 @@ class TestCancellation:
             assert_nothing_left(end)
             assert end.files.whole == {}
 
-    async def test_a_group_that_stops_while_connections_wait(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_a_group_that_stops_while_connections_wait(self, virtual_time: None) -> None:
         end = End(FOLLOWER)
         async with running(end), trio.open_nursery() as nursery:
             await feed(end, OFFER)
@@ -704,7 +654,7 @@ class TestCancellation:
             assert not nursery.child_tasks
 
     async def test_a_group_that_stops_before_the_stream_has_its_task(
-        self, autojump_clock: trio.testing.MockClock
+        self, virtual_time: None
     ) -> None:
         end = End(FOLLOWER)
         async with running(end), trio.open_nursery() as nursery:
@@ -722,7 +672,7 @@ class TestCancellation:
             assert_nothing_left(end)
 
     async def test_a_group_that_stops_before_the_core_has_seen_the_snapshot(
-        self, autojump_clock: trio.testing.MockClock
+        self, virtual_time: None
     ) -> None:
         end = End(FOLLOWER)
         end.holds_back = True
@@ -734,7 +684,7 @@ class TestCancellation:
             assert end.files.whole == {}
 
     async def test_a_group_that_fails_ends_its_stream_although_nothing_is_cancelled(
-        self, autojump_clock: trio.testing.MockClock
+        self, virtual_time: None
     ) -> None:
         end = End(FOLLOWER)
         end.holds_back = True
@@ -745,9 +695,7 @@ class TestCancellation:
             await settle()
             assert_nothing_left(end)
 
-    async def test_an_installed_snapshot_survives_a_stop(
-        self, autojump_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_an_installed_snapshot_survives_a_stop(self, virtual_time: None) -> None:
         end = End(FOLLOWER)
         async with running(end):
             await feed(end, *PIECES)

@@ -8,7 +8,6 @@ from typing import Any
 import attrs
 import pytest
 import trio
-from trio.testing import MockClock
 
 from tests.manager.cluster import Cluster, SimNode, eventually
 from tests.manager.placement.test_placement import Jobs, finish, placing, settings, settle
@@ -52,7 +51,7 @@ async def restart(cluster: Cluster, nodes: Collection[int]) -> None:
     await cluster.start(*nodes)
 
 
-async def test_unreachable_members(autojump_clock: MockClock) -> None:
+async def test_unreachable_members(virtual_time: None) -> None:
     async with placing(5) as cluster:
         await create(cluster, "other")
         group = await create(cluster)
@@ -67,7 +66,7 @@ async def test_unreachable_members(autojump_clock: MockClock) -> None:
         await all_well(cluster)
 
 
-async def test_live_members_that_lack_the_replica(autojump_clock: MockClock) -> None:
+async def test_live_members_that_lack_the_replica(virtual_time: None) -> None:
     async with placing(4) as cluster:
         group = await create(cluster)
         await cluster.nodes[1].up.remove_group(group.id, force=True)
@@ -82,7 +81,7 @@ async def test_live_members_that_lack_the_replica(autojump_clock: MockClock) -> 
 
 @pytest.mark.parametrize("is_announced", [True, False], ids=["new nodes", "older nodes"])
 async def test_a_group_that_no_node_has_opened(
-    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, is_announced: bool
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch, is_announced: bool
 ) -> None:
     monkeypatch.setattr(_census, "_LEVEL", 2 if is_announced else 99)
     without = set[int]()
@@ -97,7 +96,7 @@ async def test_a_group_that_no_node_has_opened(
 
 
 async def test_a_failed_replica_reaches_a_node_without_placement(
-    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def placement(node_id: int) -> PlacementConfig | None:
         return None if node_id == 4 else settings()(node_id)
@@ -120,7 +119,7 @@ async def test_a_failed_replica_reaches_a_node_without_placement(
 
 
 async def test_more_faults_than_a_message_holds(
-    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_census, "FAULTS_MAX", 1)
     async with placing(3, without_jobs=[2, 3]) as cluster:
@@ -138,7 +137,7 @@ async def test_more_faults_than_a_message_holds(
 
 @pytest.mark.parametrize("replicas", [pytest.param(1, marks=pytest.mark.slow), 3])
 async def test_no_alarm_during_creations_elections_moves_and_deletions(
-    autojump_clock: MockClock, replicas: int
+    virtual_time: None, replicas: int
 ) -> None:
     async def watch() -> None:
         while True:
@@ -161,7 +160,7 @@ async def test_no_alarm_during_creations_elections_moves_and_deletions(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_node_without_the_directory_is_not_well(autojump_clock: MockClock) -> None:
+async def test_a_node_without_the_directory_is_not_well(virtual_time: None) -> None:
     def placement(node_id: int) -> PlacementConfig | None:
         return attrs.evolve(settings()(node_id), directory=[1]) if node_id == 2 else None
 

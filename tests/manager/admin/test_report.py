@@ -56,7 +56,7 @@ async def is_well(node: SimNode) -> None:
 
 
 async def test_unreachable_nodes_and_a_lost_majority_are_reported(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=3) as cluster:
         first = cluster.nodes[1]
@@ -80,7 +80,7 @@ async def test_unreachable_nodes_and_a_lost_majority_are_reported(
         await eventually(lambda: not group_rows(first.up, troubled=True))
 
 
-async def test_a_full_disk(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_full_disk(virtual_time: None) -> None:
     async with running_cluster() as cluster:
         leader = await cluster.leader()
         leader.disk.capacity = 0
@@ -92,7 +92,7 @@ async def test_a_full_disk(autojump_clock: trio.testing.MockClock) -> None:
 
 
 async def test_a_stalled_disk_is_also_reported_by_peers(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         leader = await cluster.leader()
@@ -114,7 +114,7 @@ async def test_a_stalled_disk_is_also_reported_by_peers(
         await is_well(leader)
 
 
-async def test_a_failed_disk(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_failed_disk(virtual_time: None) -> None:
     async with running_cluster() as cluster:
         leader = await cluster.leader()
         leader.disk.failing_syncs = 1
@@ -150,7 +150,7 @@ async def test_a_hung_state_machine_is_reported() -> None:
             await is_well(leader)
 
 
-async def test_a_lagging_member_is_reported(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_lagging_member_is_reported(virtual_time: None) -> None:
     async with running_cluster() as cluster:
         leader = await cluster.leader()
         (other, *_) = set(cluster.node_ids) - {leader.node_id}
@@ -168,7 +168,7 @@ async def test_a_lagging_member_is_reported(autojump_clock: trio.testing.MockClo
 
 
 async def test_a_stalled_membership_change_is_reported(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         leader = await cluster.leader()
@@ -186,7 +186,7 @@ async def test_a_stalled_membership_change_is_reported(
 
 
 async def test_non_member_replicas_explain_their_state(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         await cluster.leader()
@@ -200,7 +200,7 @@ async def test_non_member_replicas_explain_their_state(
 
 
 async def test_a_group_bootstrapped_twice_is_reported(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(groups=0) as cluster:
         first, second, third = (cluster.nodes[node_id] for node_id in (1, 2, 3))
@@ -215,7 +215,7 @@ class Unsaved(Journal):
         raise ValueError("no snapshot today")
 
 
-async def test_a_snapshot_that_fails(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_snapshot_that_fails(virtual_time: None) -> None:
     config = trioraft.GroupConfig(snapshot_entries=5)
     async with running_cluster(machine=Unsaved, group_config=config) as cluster:
         leader = await cluster.leader()
@@ -226,7 +226,7 @@ async def test_a_snapshot_that_fails(autojump_clock: trio.testing.MockClock) -> 
         )
 
 
-async def test_a_slow_state_machine_is_reported(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_slow_state_machine_is_reported(virtual_time: None) -> None:
     async with running_cluster() as cluster:
         leader = await cluster.leader()
         applier = driver_of(leader.group()).applier
@@ -237,7 +237,7 @@ async def test_a_slow_state_machine_is_reported(autojump_clock: trio.testing.Moc
         assert "commands behind, about" in str(leader.group().explain())
 
 
-async def test_a_group_that_cannot_be_opened(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_group_that_cannot_be_opened(virtual_time: None) -> None:
     def fail() -> Journal:
         raise OSError("the database is locked")
 
@@ -253,7 +253,7 @@ async def test_a_group_that_cannot_be_opened(autojump_clock: trio.testing.MockCl
 
 
 async def test_leaders_are_counted_without_scanning_groups(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running_cluster(groups=9) as cluster:
         first = cluster.nodes[1]
@@ -274,7 +274,7 @@ async def test_leaders_are_counted_without_scanning_groups(
         assert sum(node["leads"] for node in report_of(first)["nodes"]) == 8
 
 
-async def test_write_latency_is_sampled(autojump_clock: trio.testing.MockClock) -> None:
+async def test_write_latency_is_sampled(virtual_time: None) -> None:
     async with running_cluster(sync_seconds=0.02) as cluster:
         leader = await cluster.leader()
 
@@ -296,7 +296,7 @@ async def test_write_latency_is_sampled(autojump_clock: trio.testing.MockClock) 
 
 
 async def test_thousands_of_suspect_groups_are_polled_in_time(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     troubles: dict[int, Trouble | None] = dict.fromkeys(range(10_000), Trouble.NO_LEADER)
     hosting = SimpleNamespace(
@@ -316,7 +316,7 @@ async def test_thousands_of_suspect_groups_are_polled_in_time(
 
 
 async def test_a_burst_of_events_is_summarized(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     event_history = EventHistory()
     for group_id in range(1000):
@@ -333,7 +333,7 @@ async def test_a_burst_of_events_is_summarized(
 
 
 async def test_snapshot_transfer_progress_is_reported(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     config = trioraft.MultiRaftConfig(snapshot_bandwidth=50_000, snapshot_piece_bytes=1024)
     group_config = trioraft.GroupConfig(snapshot_entries=20, keep_entries=0)
@@ -360,7 +360,7 @@ async def test_snapshot_transfer_progress_is_reported(
 
 
 async def test_the_health_monitor_sleeps_on_a_healthy_idle_node(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running_cluster() as cluster:
         await eventually(lambda: not cluster.nodes[1].up._parts.monitor._suspects)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -11,6 +10,7 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.clocks import Gate
 from tests.manager.cluster import (
     Cluster,
     Journal,
@@ -63,7 +63,7 @@ async def is_ever_ready(node: SimNode, seconds: float = STALL_TIMEOUTS + 2) -> b
 @pytest.mark.parametrize("lazy", [*slow(False), True])
 @pytest.mark.parametrize("missed", [False, True])
 async def test_a_bad_release_is_never_ready_and_a_good_one_has_applied_all(
-    autojump_clock: trio.testing.MockClock, lazy: bool, missed: bool
+    virtual_time: None, lazy: bool, missed: bool
 ) -> None:
     async with running_cluster(lazy=lazy) as cluster:
         node = cluster.nodes[3]
@@ -87,7 +87,7 @@ async def test_a_bad_release_is_never_ready_and_a_good_one_has_applied_all(
 
 @pytest.mark.parametrize("nodes", [1, 3])
 async def test_a_snapshot_that_the_code_cannot_restore_and_the_overrides(
-    thread_clock: trio.testing.MockClock, nodes: int
+    virtual_time: None, nodes: int
 ) -> None:
     async with running_cluster(nodes=nodes) as cluster:
         node = cluster.nodes[1]
@@ -113,7 +113,7 @@ async def test_the_override_in_the_configuration_is_a_boolean() -> None:
         trioraft.MultiRaftConfig(ready_after_replay="false")  # type: ignore[arg-type]
 
 
-async def test_a_factory_that_raises(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_factory_that_raises(virtual_time: None) -> None:
     async with running_cluster(lazy=True) as cluster:
         await propose(cluster, "old")
         await cluster.quit(3)
@@ -125,7 +125,7 @@ async def test_a_factory_that_raises(autojump_clock: trio.testing.MockClock) -> 
 
 
 async def test_an_error_of_add_group_that_the_program_catches(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=1, lazy=True) as cluster:
         node = cluster.nodes[1]
@@ -142,14 +142,14 @@ async def test_an_error_of_add_group_that_the_program_catches(
         assert node_report(node.up)["is_well"]
 
 
-async def test_a_slow_replay_is_waited_for(autojump_clock: trio.testing.MockClock) -> None:
-    released = threading.Event()
+async def test_a_slow_replay_is_waited_for(virtual_time: None) -> None:
+    released = Gate()
 
     class Slow(Journal):
         blocking = True
 
         def apply(self, command: Any, context: trioraft.ApplyContext) -> Any:
-            released.wait(60)
+            released.wait()
             return super().apply(command, context)
 
     async with running_cluster(nodes=1) as cluster:
@@ -168,7 +168,7 @@ async def test_a_slow_replay_is_waited_for(autojump_clock: trio.testing.MockCloc
 @pytest.mark.parametrize("is_probed", [False, True])
 @pytest.mark.parametrize("is_restarted", [False, True])
 async def test_a_later_failure_is_in_the_status_only(
-    autojump_clock: trio.testing.MockClock, is_probed: bool, is_restarted: bool
+    virtual_time: None, is_probed: bool, is_restarted: bool
 ) -> None:
     async with running_cluster(machine=CannotApply) as cluster:
         await propose(cluster, "first")
@@ -188,7 +188,7 @@ async def test_a_later_failure_is_in_the_status_only(
 
 
 async def test_a_group_without_a_quorum_does_not_block_the_release_that_repairs_it(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         node = cluster.nodes[3]
@@ -208,7 +208,7 @@ async def test_a_group_without_a_quorum_does_not_block_the_release_that_repairs_
 
 
 async def test_a_new_replica_that_cannot_apply_the_history(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery)

@@ -5,7 +5,6 @@ nearly used up and the warnings of an object. Idle groups cost nothing for that.
 from __future__ import annotations
 
 import itertools
-import threading
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -14,6 +13,7 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.clocks import Gate
 from tests.manager.cluster import Cluster, SimNode, eventually, running_cluster
 from trioraft.group import StateCheck, driver_of
 from trioraft.manager import node_report
@@ -87,7 +87,7 @@ async def started(cluster: Cluster, group_id: int = 1) -> tuple[SimNode, Any]:
     ],
 )
 async def test_a_state_that_cannot_be_serialized_is_reported_until_it_is_repaired(
-    thread_clock: trio.testing.MockClock, kind: Any, value: str, nodes: int
+    virtual_time: None, kind: Any, value: str, nodes: int
 ) -> None:
     async with running_cluster(nodes=nodes, machine=kind) as cluster:
         leader, box = await started(cluster)
@@ -107,7 +107,7 @@ async def test_a_state_that_cannot_be_serialized_is_reported_until_it_is_repaire
 
 
 async def test_a_large_state_is_checked_without_delaying_small_ones(
-    thread_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=1, groups=2, machine=Box) as cluster:
         (node, large), (_, small) = await started(cluster), await started(cluster, 2)
@@ -125,7 +125,7 @@ async def test_a_large_state_is_checked_without_delaying_small_ones(
 
 @pytest.mark.parametrize(("kind", "nodes"), [(Box, 1), (BlockingBox, 1), (SavedBox, 1), (Box, 3)])
 async def test_a_single_mutating_query_is_reported_by_name(
-    thread_clock: trio.testing.MockClock, kind: Any, nodes: int
+    virtual_time: None, kind: Any, nodes: int
 ) -> None:
     async with running_cluster(nodes=nodes, machine=kind) as cluster:
         leader, box = await started(cluster)
@@ -146,7 +146,7 @@ async def test_a_single_mutating_query_is_reported_by_name(
 
 
 async def test_a_rare_change_among_many_queries_is_found(
-    thread_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster(nodes=1, machine=Box) as cluster:
         node, box = await started(cluster)
@@ -158,7 +158,7 @@ async def test_a_rare_change_among_many_queries_is_found(
 
 
 async def test_a_nondeterministic_save_is_not_blamed_on_a_query(
-    thread_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     numbers = itertools.count()
 
@@ -175,9 +175,9 @@ async def test_a_nondeterministic_save_is_not_blamed_on_a_query(
 
 
 async def test_a_hung_save_does_not_delay_other_groups(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
-    released = threading.Event()
+    released = Gate()
 
     class Hanging(SavedBox):
         def save(self) -> Iterable[Any]:
@@ -194,7 +194,7 @@ async def test_a_hung_save_does_not_delay_other_groups(
             released.set()
 
 
-async def test_a_quota_is_reported_from_80_percent(thread_clock: trio.testing.MockClock) -> None:
+async def test_a_quota_is_reported_from_80_percent(virtual_time: None) -> None:
     async with running_cluster(machine=Map) as cluster:
         _, values = await started(cluster)
         await values.put("a", bytes(7_900))
@@ -218,7 +218,7 @@ class Warned(Box, is_base=True):
 
 
 async def test_idle_groups_are_not_checked_even_with_a_warning(
-    thread_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running_cluster(nodes=1, machine=Warned) as cluster:
         node, box = await started(cluster)

@@ -13,7 +13,7 @@ from trioraft.manager import group_report, node_report
 
 
 async def test_the_last_replica_names_the_method_and_the_error(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     async with running_cluster() as cluster:
         leader = await cluster.leader()
@@ -40,7 +40,7 @@ async def test_the_last_replica_names_the_method_and_the_error(
 
 
 async def test_the_leader_reports_a_follower_that_stopped_because_its_code_is_older(
-    autojump_clock: trio.testing.MockClock,
+    virtual_time: None,
 ) -> None:
     classes = {1: shop(2), 2: shop(2), 3: shop(1)}
     with trio.fail_after(60):

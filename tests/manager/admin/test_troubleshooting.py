@@ -75,13 +75,13 @@ def machine_of(cluster: Cluster, node_id: int = 1) -> Any:
     return cluster.nodes[node_id].machines[7]
 
 
-async def test_settle_an_address(autojump_clock: trio.testing.MockClock) -> None:
+async def test_settle_an_address(virtual_time: None) -> None:
     async with cluster_of(Journal) as cluster:
         await run("settle-an-address", manager=cluster.nodes[1].up)
         await eventually(lambda: cluster.nodes[3].up.addresses[2] == "10.0.1.2:5001")
 
 
-async def test_forget_a_node(autojump_clock: trio.testing.MockClock) -> None:
+async def test_forget_a_node(virtual_time: None) -> None:
     async with cluster_of(Journal) as cluster:
         await cluster.stop(3)
         leader = await cluster.leader(7)
@@ -90,9 +90,7 @@ async def test_forget_a_node(autojump_clock: trio.testing.MockClock) -> None:
         await eventually(lambda: all(3 not in node.up.addresses for node in cluster.running()))
 
 
-async def test_bound_the_wait(
-    autojump_clock: trio.testing.MockClock, capsys: pytest.CaptureFixture[str]
-) -> None:
+async def test_bound_the_wait(virtual_time: None, capsys: pytest.CaptureFixture[str]) -> None:
     async with cluster_of(Counter) as cluster:
         counter, group = machine_of(cluster), cluster.nodes[1].group(7)
         assert await counter.add(1) == 1
@@ -115,7 +113,7 @@ async def test_bound_the_wait(
         assert await counter.add(1) in (2, 3)  # the cancelled call may have been applied, once
 
 
-async def test_declare_errors(autojump_clock: trio.testing.MockClock) -> None:
+async def test_declare_errors(virtual_time: None) -> None:
     defined = await run("declare-errors")
     async with cluster_of(defined["Jobs"]) as cluster:
         for node_id in cluster.nodes:
@@ -125,7 +123,7 @@ async def test_declare_errors(autojump_clock: trio.testing.MockClock) -> None:
         assert await machine_of(cluster, 2).finish("laundry") == "wash"
 
 
-async def test_settle_dead_letters(autojump_clock: trio.testing.MockClock) -> None:
+async def test_settle_dead_letters(virtual_time: None) -> None:
     async with cluster_of(partial(Queue, attempts=1)) as cluster:  # type: ignore[arg-type]  # a factory
         queue: Queue[str] = machine_of(cluster)
         for reason in ("no such address", "no connection"):
@@ -151,7 +149,7 @@ async def test_call_from_a_thread() -> None:
             assert await trio.to_thread.run_sync(defined["in_another_thread"]) == 5
 
 
-async def test_ask_for_the_fate(autojump_clock: trio.testing.MockClock) -> None:
+async def test_ask_for_the_fate(virtual_time: None) -> None:
     async with cluster_of(Journal) as cluster:
         leader = await cluster.leader(7)
         await leader.group(7).propose("before")
@@ -173,14 +171,14 @@ async def test_ask_for_the_fate(autojump_clock: trio.testing.MockClock) -> None:
         assert await cluster.settle(7) == ["before", "another", "pay 5"]
 
 
-async def test_use_a_session(autojump_clock: trio.testing.MockClock) -> None:
+async def test_use_a_session(virtual_time: None) -> None:
     async with cluster_of(Journal) as cluster:
         await cluster.leader(7)
         defined = await run("use-a-session", group=cluster.nodes[1].group(7))
         assert defined["answer"] == 1
 
 
-async def test_run_in_threads(thread_clock: trio.testing.MockClock) -> None:
+async def test_run_in_threads(virtual_time: None) -> None:
     ledger = (await run("run-in-threads"))["Ledger"]
     async with cluster_of(ledger) as cluster:
         await cluster.leader(7)
@@ -202,7 +200,7 @@ class BrokenReports(Replicated):
 BrokenReports.__name__ = "Reports"
 
 
-async def test_fix_a_method_body(autojump_clock: trio.testing.MockClock) -> None:
+async def test_fix_a_method_body(virtual_time: None) -> None:
     async with cluster_of(BrokenReports) as cluster:
         with pytest.raises(trioraft.RaftError):
             await machine_of(cluster).add("first")
@@ -222,7 +220,7 @@ async def test_fix_a_method_body(autojump_clock: trio.testing.MockClock) -> None
         )
 
 
-async def test_pass_random_values(autojump_clock: trio.testing.MockClock) -> None:
+async def test_pass_random_values(virtual_time: None) -> None:
     defined = await run("pass-random-values")
     async with cluster_of(defined["Dice"]) as cluster:
         for node_id in cluster.nodes:
@@ -237,7 +235,7 @@ async def test_pass_random_values(autojump_clock: trio.testing.MockClock) -> Non
         )
 
 
-async def test_replace_a_corrupt_replica(autojump_clock: trio.testing.MockClock) -> None:
+async def test_replace_a_corrupt_replica(virtual_time: None) -> None:
     async with cluster_of(Counter, lazy=True) as cluster:
         for manager in (node.up for node in cluster.nodes.values()):
             await manager.add_group(7, members={1, 2, 3})
@@ -264,7 +262,7 @@ async def test_replace_a_corrupt_replica(autojump_clock: trio.testing.MockClock)
         assert cast("Counter", replica.machine).value == 3 * 0x5EED
 
 
-async def test_replace_a_corrupt_placed_replica(autojump_clock: trio.testing.MockClock) -> None:
+async def test_replace_a_corrupt_placed_replica(virtual_time: None) -> None:
     """Replace a corrupt replica of a named group, and then one of the group directory."""
     settings = trioraft.PlacementConfig(objects=[Counter], directory=[1, 2, 3])
     async with cluster_of(Counter, lazy=True, groups=0, placement=lambda _: settings) as cluster:
@@ -300,7 +298,7 @@ async def test_replace_a_corrupt_placed_replica(autojump_clock: trio.testing.Moc
 
 
 async def test_delete_a_leftover_group(
-    autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
+    virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     settings = trioraft.PlacementConfig(objects=[Counter], directory=[1])
     async with cluster_of(Counter, lazy=True, groups=0, placement=lambda _: settings) as cluster:
@@ -321,7 +319,7 @@ def _directory(node: SimNode) -> Any:
     return node.group(10**12).machine
 
 
-async def test_replace_a_disk(autojump_clock: trio.testing.MockClock) -> None:
+async def test_replace_a_disk(virtual_time: None) -> None:
     async with cluster_of(Counter, lazy=True) as cluster:
         for manager in (node.up for node in cluster.nodes.values()):
             await manager.add_group(7, members={1, 2, 3})
@@ -344,7 +342,7 @@ async def test_replace_a_disk(autojump_clock: trio.testing.MockClock) -> None:
         assert replica.status().voters == {1, 2, 3}
 
 
-async def test_keep_one_of_two_groups(autojump_clock: trio.testing.MockClock) -> None:
+async def test_keep_one_of_two_groups(virtual_time: None) -> None:
     async with cluster_of(Counter, lazy=True, groups=0) as cluster:
         first, second, third = (cluster.nodes[node_id].up for node_id in (1, 2, 3))
         group = await first.add_group(7, members={1})
@@ -362,7 +360,7 @@ async def test_keep_one_of_two_groups(autojump_clock: trio.testing.MockClock) ->
 
 
 async def test_find_differing_settings(
-    autojump_clock: trio.testing.MockClock, capsys: pytest.CaptureFixture[str]
+    virtual_time: None, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with cluster_of(Counter) as cluster:
         await cluster.quit(1)

@@ -7,7 +7,6 @@ from collections.abc import Callable
 
 import attrs
 import trio
-from trio.testing import MockClock
 
 from tests.manager.cluster import eventually
 from tests.manager.placement.test_placement import Jobs, placing, settings, settle
@@ -20,7 +19,7 @@ from trioraft.objects import Map
 from trioraft.web._site import Site
 
 
-async def test_the_largest_and_the_busiest_groups(autojump_clock: MockClock) -> None:
+async def test_the_largest_and_the_busiest_groups(virtual_time: None) -> None:
     config = PlacementConfig(objects=[Map], directory=[1])
     async with placing(1, placement=lambda _: config) as cluster:
         node = cluster.nodes[1]
@@ -58,7 +57,7 @@ def zoned(zones: str) -> Callable[[int], PlacementConfig]:
     return lambda node_id: attrs.evolve(settings()(node_id), zone=zones[node_id - 1])
 
 
-async def test_exposed_groups_and_decommissioned_nodes(autojump_clock: MockClock) -> None:
+async def test_exposed_groups_and_decommissioned_nodes(virtual_time: None) -> None:
     async with placing(4, placement=zoned("aabc"), started=[1, 2, 3]) as cluster:
         manager = cluster.nodes[1].up
         await settle(cluster)

@@ -28,7 +28,7 @@ def assert_empty(cluster: Cluster, node_id: int) -> None:
     assert node_id not in up(cluster, node_id).group(DIRECTORY).status().voters
 
 
-async def test_a_decommission_lasts_until_it_is_cancelled(autojump_clock) -> None:
+async def test_a_decommission_lasts_until_it_is_cancelled(virtual_time) -> None:
     async with placing(4) as cluster:
         await create(cluster, 4)
         one = cluster.nodes[1].up
@@ -51,7 +51,7 @@ async def test_a_decommission_lasts_until_it_is_cancelled(autojump_clock) -> Non
 
 
 @pytest.mark.slow
-async def test_a_decommission_outlasts_its_caller_and_the_directory_leader(autojump_clock) -> None:
+async def test_a_decommission_outlasts_its_caller_and_the_directory_leader(virtual_time) -> None:
     async with placing(5) as cluster:
         await create(cluster, 4)
         leader = cluster.nodes[1].group(DIRECTORY).leader
@@ -70,9 +70,7 @@ async def test_a_decommission_outlasts_its_caller_and_the_directory_leader(autoj
 
 
 @pytest.mark.parametrize("is_dead", [False, True])
-async def test_a_decommissioned_node_is_stopped_and_forgotten(
-    autojump_clock, is_dead: bool
-) -> None:
+async def test_a_decommissioned_node_is_stopped_and_forgotten(virtual_time, is_dead: bool) -> None:
     async with placing(4) as cluster:
         await create(cluster, 3)
         one = cluster.nodes[1].up
@@ -91,7 +89,7 @@ async def test_a_decommissioned_node_is_stopped_and_forgotten(
 
 
 @pytest.mark.slow
-async def test_the_only_voter_of_the_directory_hands_over(autojump_clock) -> None:
+async def test_the_only_voter_of_the_directory_hands_over(virtual_time) -> None:
     config = PlacementConfig(objects=[Jobs], directory=[1])
     async with placing(2, placement=lambda _: config) as cluster:
         await create(cluster, 2, replicas=1)
@@ -104,7 +102,7 @@ async def test_the_only_voter_of_the_directory_hands_over(autojump_clock) -> Non
 
 
 @pytest.mark.slow
-async def test_the_directory_is_weakened_only_by_force(autojump_clock) -> None:
+async def test_the_directory_is_weakened_only_by_force(virtual_time) -> None:
     async with placing(3) as cluster:
         await create(cluster, 2, replicas=1)
         with pytest.raises(PlacementError, match="'directory' cannot leave node 3: no other node"):
@@ -131,7 +129,7 @@ def zoned(node_id: int) -> PlacementConfig:
     ],
     ids=["replicas", "class", "zone"],
 )
-async def test_a_group_is_weakened_only_by_force(autojump_clock, nodes, placement, reason) -> None:
+async def test_a_group_is_weakened_only_by_force(virtual_time, nodes, placement, reason) -> None:
     async with placing(nodes, placement=placement) as cluster:
         await create(cluster, 1)
         one = cluster.nodes[1].up
@@ -143,7 +141,7 @@ async def test_a_group_is_weakened_only_by_force(autojump_clock, nodes, placemen
         await check(cluster)
 
 
-async def test_a_last_replica_is_given_up_only_by_force(autojump_clock) -> None:
+async def test_a_last_replica_is_given_up_only_by_force(virtual_time) -> None:
     async with placing(3, without_jobs=[1, 2]) as cluster:
         await create(cluster, 0)
         await cluster.nodes[3].up.create_group("only", Jobs, replicas=1)
@@ -166,7 +164,7 @@ async def test_a_last_replica_is_given_up_only_by_force(autojump_clock) -> None:
         assert (await one.find_group("only")).nodes == (3,)
 
 
-async def test_a_numbered_group_on_other_nodes_is_named(autojump_clock) -> None:
+async def test_a_numbered_group_on_other_nodes_is_named(virtual_time) -> None:
     async with placing(4) as cluster:
         await settle(cluster)
         group = await cluster.nodes[4].up.add_group(7, Jobs(), members=[4])
@@ -177,7 +175,7 @@ async def test_a_numbered_group_on_other_nodes_is_named(autojump_clock) -> None:
         assert await cluster.nodes[1].up.decommission(4) == []
 
 
-async def test_a_numbered_group_on_a_busy_node_is_not_overlooked(autojump_clock, monkeypatch):
+async def test_a_numbered_group_on_a_busy_node_is_not_overlooked(virtual_time, monkeypatch):
     original, busy_until = NodeService.call, trio.current_time()
 
     async def call(self, caller, method, arguments, send):
@@ -195,7 +193,7 @@ async def test_a_numbered_group_on_a_busy_node_is_not_overlooked(autojump_clock,
 
 
 @pytest.mark.slow
-async def test_a_missing_quorum_is_named(autojump_clock) -> None:
+async def test_a_missing_quorum_is_named(virtual_time) -> None:
     async with placing(5, without_jobs=[1, 2]) as cluster:
         await create(cluster, 0)
         await cluster.nodes[3].up.create_group("jobs", Jobs)
@@ -211,14 +209,14 @@ async def test_a_missing_quorum_is_named(autojump_clock) -> None:
 
 
 @pytest.mark.parametrize("node_id", [9, "3", None, [3]])
-async def test_an_unknown_node_is_rejected(autojump_clock, node_id) -> None:
+async def test_an_unknown_node_is_rejected(virtual_time, node_id) -> None:
     async with placing(3) as cluster:
         for call in (cluster.nodes[1].up.decommission, cluster.nodes[1].up.cancel_decommission):
             with pytest.raises(ConfigError, match="placement is not enabled on node"):
                 await call(node_id)
 
 
-async def test_a_drained_node_that_was_silent_registers_again(autojump_clock) -> None:
+async def test_a_drained_node_that_was_silent_registers_again(virtual_time) -> None:
     async with placing(4) as cluster:
         await create(cluster, 3)
         await cluster.nodes[1].up.rebalance(without=[4], wait=True)
@@ -234,7 +232,7 @@ async def test_a_drained_node_that_was_silent_registers_again(autojump_clock) ->
 
 
 @pytest.mark.slow
-async def test_no_group_needs_a_decommissioned_node_despite_faults(autojump_clock, seed) -> None:
+async def test_no_group_needs_a_decommissioned_node_despite_faults(virtual_time, seed) -> None:
     async with placing(5, seed=seed, seconds=900) as cluster:
         await create(cluster, 5)
         rng, retired = cluster.rng, cluster.rng.randint(1, 4)
@@ -265,7 +263,7 @@ async def test_no_group_needs_a_decommissioned_node_despite_faults(autojump_cloc
 
 
 @pytest.mark.slow
-async def test_a_capped_plan_does_not_end_the_wait(autojump_clock, monkeypatch) -> None:
+async def test_a_capped_plan_does_not_end_the_wait(virtual_time, monkeypatch) -> None:
     monkeypatch.setattr("trioraft.manager.placement._progress.MOVES_MAX", 1)
     async with placing(5) as cluster:
         await create(cluster, 6)

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 import trio
-from trio.testing import MockClock
 
 import trioraft
 from tests.client.kit import connect
@@ -147,7 +146,7 @@ def up(cluster: Cluster, *but: int) -> SimNode:
 
 
 async def test_a_group_created_from_any_node_is_available_immediately(
-    autojump_clock: MockClock,
+    virtual_time: None,
 ) -> None:
     async with placing() as cluster:
         first = await cluster.nodes[5].up.create_group("first", Jobs)
@@ -165,7 +164,7 @@ async def test_a_group_created_from_any_node_is_available_immediately(
         await check(cluster)
 
 
-async def test_concurrent_creations_of_one_name_yield_one_group(autojump_clock: MockClock) -> None:
+async def test_concurrent_creations_of_one_name_yield_one_group(virtual_time: None) -> None:
     async with placing() as cluster:
         found = list[PlacedGroup]()
 
@@ -183,7 +182,7 @@ async def test_concurrent_creations_of_one_name_yield_one_group(autojump_clock: 
         await check(cluster)
 
 
-async def test_a_node_without_the_class_gets_no_group_of_it(autojump_clock: MockClock) -> None:
+async def test_a_node_without_the_class_gets_no_group_of_it(virtual_time: None) -> None:
     async with placing(without_jobs=(1, 2)) as cluster:
         group = await cluster.nodes[4].up.create_group("jobs", Jobs)
         assert group.nodes == (3, 4, 5)
@@ -201,7 +200,7 @@ async def test_a_node_without_the_class_gets_no_group_of_it(autojump_clock: Mock
             await cluster.nodes[1].up.find_group("more")
 
 
-async def test_a_node_gets_no_more_groups_than_it_allows(autojump_clock: MockClock) -> None:
+async def test_a_node_gets_no_more_groups_than_it_allows(virtual_time: None) -> None:
     async with placing(3, groups_max=2) as cluster:
         for name in ("one", "two"):
             await cluster.nodes[1].up.create_group(name, Jobs)
@@ -212,7 +211,7 @@ async def test_a_node_gets_no_more_groups_than_it_allows(autojump_clock: MockClo
         await check(cluster)
 
 
-async def test_nodes_without_placement_get_no_groups(autojump_clock: MockClock) -> None:
+async def test_nodes_without_placement_get_no_groups(virtual_time: None) -> None:
     """This also covers nodes of an earlier version, which lack placement."""
 
     def some(node_id: int) -> PlacementConfig | None:
@@ -227,7 +226,7 @@ async def test_nodes_without_placement_get_no_groups(autojump_clock: MockClock) 
         assert cluster.nodes[4].up.group_ids == []
 
 
-async def test_the_caller_waits_for_nodes_that_have_yet_to_start(autojump_clock: MockClock) -> None:
+async def test_the_caller_waits_for_nodes_that_have_yet_to_start(virtual_time: None) -> None:
     async with placing(started=(1, 2)) as cluster:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cluster.nodes[1].up.create_group, "jobs", Jobs)
@@ -238,7 +237,7 @@ async def test_the_caller_waits_for_nodes_that_have_yet_to_start(autojump_clock:
         await check(cluster)
 
 
-async def test_ids_of_named_groups_are_reserved(autojump_clock: MockClock) -> None:
+async def test_ids_of_named_groups_are_reserved(virtual_time: None) -> None:
     async with placing(3) as cluster:
         manager = cluster.nodes[1].up
         with pytest.raises(trioraft.ConfigError, match="choose another id, or call create_group"):
@@ -256,7 +255,7 @@ async def test_ids_of_named_groups_are_reserved(autojump_clock: MockClock) -> No
     ],
 )
 async def test_invalid_create_group_arguments_are_rejected(
-    autojump_clock: MockClock, arguments: Any, text: str
+    virtual_time: None, arguments: Any, text: str
 ) -> None:
     async with placing(started=(1,)) as cluster:
         name, kind, *replicas = arguments
@@ -266,7 +265,7 @@ async def test_invalid_create_group_arguments_are_rejected(
             )
 
 
-async def test_create_group_fails_on_a_node_without_placement(autojump_clock: MockClock) -> None:
+async def test_create_group_fails_on_a_node_without_placement(virtual_time: None) -> None:
     with trio.fail_after(60):
         async with trio.open_nursery() as nursery:
             cluster = Cluster(nursery, nodes=1)
@@ -279,7 +278,7 @@ async def test_create_group_fails_on_a_node_without_placement(autojump_clock: Mo
 # --- clients --------------------------------------------------------------------------------------
 
 
-async def test_a_client_creates_a_group_and_uses_it(autojump_clock: MockClock) -> None:
+async def test_a_client_creates_a_group_and_uses_it(virtual_time: None) -> None:
     async with placing() as cluster:
         async with connect(cluster, 5, 4) as client:
             jobs = await client.create_group("jobs", Jobs)
@@ -298,7 +297,7 @@ async def test_a_client_creates_a_group_and_uses_it(autojump_clock: MockClock) -
                 await client.find_group("jobs", Jobs)
 
 
-async def test_only_operators_change_the_directory(autojump_clock: MockClock) -> None:
+async def test_only_operators_change_the_directory(virtual_time: None) -> None:
     """The directory is a replicated object, but the `command` right must not give access to it."""
     async with placing(3) as cluster:
         await cluster.nodes[1].up.create_group("jobs", Jobs)
@@ -316,7 +315,7 @@ async def test_only_operators_change_the_directory(autojump_clock: MockClock) ->
 # --- starts ---------------------------------------------------------------------------------------
 
 
-async def test_a_node_opens_its_groups_without_the_directory(autojump_clock: MockClock) -> None:
+async def test_a_node_opens_its_groups_without_the_directory(virtual_time: None) -> None:
     """A group's class is recorded on the node's own disk."""
     async with placing() as cluster:
         await cluster.nodes[1].up.create_group("one", Jobs)
@@ -330,7 +329,7 @@ async def test_a_node_opens_its_groups_without_the_directory(autojump_clock: Moc
         await check(cluster)
 
 
-async def test_opening_a_group_fails_if_its_class_is_missing(autojump_clock: MockClock) -> None:
+async def test_opening_a_group_fails_if_its_class_is_missing(virtual_time: None) -> None:
     async with placing(3) as cluster:
         group = await cluster.nodes[1].up.create_group("jobs", Jobs)
         await cluster.stop(3)
@@ -347,7 +346,7 @@ async def test_opening_a_group_fails_if_its_class_is_missing(autojump_clock: Moc
 
 
 async def test_a_deleted_group_is_gone_everywhere_and_its_name_is_free(
-    autojump_clock: MockClock,
+    virtual_time: None,
 ) -> None:
     async with placing(3) as cluster:
         manager = cluster.nodes[1].up
@@ -369,7 +368,7 @@ async def test_a_deleted_group_is_gone_everywhere_and_its_name_is_free(
 
 
 @pytest.mark.slow
-async def test_a_plan_shows_what_is_moved_to_new_nodes(autojump_clock: MockClock) -> None:
+async def test_a_plan_shows_what_is_moved_to_new_nodes(virtual_time: None) -> None:
     async with placing(started=(1, 2, 3)) as cluster:
         for number in range(10):
             await cluster.nodes[1].up.create_group(f"jobs {number}", Jobs)
@@ -386,7 +385,7 @@ async def test_a_plan_shows_what_is_moved_to_new_nodes(autojump_clock: MockClock
         assert {row["load"] for row in directory_of(up(cluster)).nodes.values()} == {6}
 
 
-async def test_a_cluster_grows_from_one_node(autojump_clock: MockClock) -> None:
+async def test_a_cluster_grows_from_one_node(virtual_time: None) -> None:
     """The directory and the existing groups then survive the loss of the first node."""
 
     def first(_: int) -> PlacementConfig:
@@ -416,7 +415,7 @@ async def test_a_cluster_grows_from_one_node(autojump_clock: MockClock) -> None:
         assert (await two.create_group("notes", Jobs, replicas=2)).nodes == (2, 3)
 
 
-async def test_a_node_is_drained_before_its_removal(autojump_clock: MockClock) -> None:
+async def test_a_node_is_drained_before_its_removal(virtual_time: None) -> None:
     async with placing(4) as cluster:
         for number in range(4):
             await cluster.nodes[1].up.create_group(f"jobs {number}", Jobs)
@@ -433,7 +432,7 @@ async def test_a_node_is_drained_before_its_removal(autojump_clock: MockClock) -
 
 
 async def test_a_lost_disk_is_replaced_though_there_is_no_other_node(
-    autojump_clock: MockClock,
+    virtual_time: None,
 ) -> None:
     async with placing(3) as cluster:
         group = await cluster.nodes[1].up.create_group("jobs", Jobs)
@@ -454,7 +453,7 @@ async def test_a_lost_disk_is_replaced_though_there_is_no_other_node(
         assert await finish(cluster.nodes[3], group.id) > 1
 
 
-async def test_a_dead_member_is_replaced_after_replace_after(autojump_clock: MockClock) -> None:
+async def test_a_dead_member_is_replaced_after_replace_after(virtual_time: None) -> None:
     async with placing(replace_after=20) as cluster:
         group = await cluster.nodes[1].up.create_group("jobs", Jobs)
         assert group.nodes == (1, 2, 3)
@@ -478,7 +477,7 @@ async def test_a_dead_member_is_replaced_after_replace_after(autojump_clock: Moc
 
 @pytest.mark.slow
 async def test_a_node_that_dies_while_it_replaces_another_one_is_replaced(
-    autojump_clock: MockClock,
+    virtual_time: None,
 ) -> None:
     async with placing(replace_after=20) as cluster:
         group = await cluster.nodes[1].up.create_group("jobs", Jobs)
@@ -500,7 +499,7 @@ async def test_a_node_that_dies_while_it_replaces_another_one_is_replaced(
 
 
 async def test_nothing_is_replaced_while_a_majority_is_unreachable(
-    autojump_clock: MockClock,
+    virtual_time: None,
 ) -> None:
     async with placing(replace_after=20) as cluster:
         await cluster.nodes[1].up.create_group("jobs", Jobs)
@@ -512,7 +511,7 @@ async def test_nothing_is_replaced_while_a_majority_is_unreachable(
 
 
 async def test_an_unreachable_node_is_not_replaced_by_default(
-    autojump_clock: MockClock,
+    virtual_time: None,
 ) -> None:
     async with placing() as cluster:
         group = await cluster.nodes[1].up.create_group("jobs", Jobs)
@@ -522,7 +521,7 @@ async def test_an_unreachable_node_is_not_replaced_by_default(
 
 
 async def test_a_node_unreachable_only_from_the_directory_leader_is_kept(
-    autojump_clock: MockClock,
+    virtual_time: None,
 ) -> None:
     async with placing(replace_after=20) as cluster:
         leader = await cluster.leader(DIRECTORY)
@@ -542,7 +541,7 @@ async def test_a_node_unreachable_only_from_the_directory_leader_is_kept(
             assert await leader.up.find_group(group.name) == group
 
 
-async def test_idle_named_groups_send_no_messages(autojump_clock: MockClock) -> None:
+async def test_idle_named_groups_send_no_messages(virtual_time: None) -> None:
     async with placing(3) as cluster:
         for number in range(10):
             await cluster.nodes[1].up.create_group(f"jobs {number}", Jobs)
@@ -572,7 +571,7 @@ async def crash_at(cluster: Cluster, index: int, *, is_leader: bool) -> None:
     [(2, True), (4, False), *slow(*((step, True) for step in (0, 1, 3, 4, 5, 6, 7)), (1, False))],
 )
 async def test_a_creation_survives_a_crash_at_each_step(
-    autojump_clock: MockClock, step: int, is_leader: bool
+    virtual_time: None, step: int, is_leader: bool
 ) -> None:
     async with placing(4, seed=step) as cluster:
         await settle(cluster)
@@ -599,7 +598,7 @@ async def test_a_creation_survives_a_crash_at_each_step(
     [(2, True), (3, False), *slow(*((step, True) for step in (0, 1, 3, 4, 5)), (0, False))],
 )
 async def test_a_move_survives_a_crash_at_each_step(
-    autojump_clock: MockClock, step: int, is_leader: bool
+    virtual_time: None, step: int, is_leader: bool
 ) -> None:
     async with placing(4, seed=10 + step, replace_after=200) as cluster:
         for number in range(2):

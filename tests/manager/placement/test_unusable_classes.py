@@ -28,7 +28,7 @@ class Tags(Replicated):
     ("empty", "cause"), [(set, "attribute 'tags'"), (lambda: 1 / 0, "division by zero")]
 )
 async def test_the_caller_learns_why_and_a_correction_starts_the_group(
-    autojump_clock, monkeypatch, empty, cause
+    virtual_time, monkeypatch, empty, cause
 ):
     monkeypatch.setattr(Tags, "empty", staticmethod(empty))
     config = PlacementConfig(objects=[Tags], directory=[1])
@@ -45,7 +45,7 @@ async def test_the_caller_learns_why_and_a_correction_starts_the_group(
             assert await (await client.create_group("tags", Tags, replicas=1)).count() == 0
 
 
-async def test_a_node_without_the_class_names_the_members(autojump_clock, monkeypatch):
+async def test_a_node_without_the_class_names_the_members(virtual_time, monkeypatch):
     def placement(node_id):
         return PlacementConfig(objects=[Tags] if node_id == 2 else [], directory=[1])
 
@@ -58,7 +58,7 @@ async def test_a_node_without_the_class_names_the_members(autojump_clock, monkey
         assert (await cluster.nodes[1].up.create_group("tags", "Tags", replicas=1)).name == "tags"
 
 
-async def test_a_client_of_a_node_without_the_class_gets_the_same_error(autojump_clock):
+async def test_a_client_of_a_node_without_the_class_gets_the_same_error(virtual_time):
     def placement(node_id):
         return PlacementConfig(objects=[Tags] if node_id == 2 else [], directory=[1])
 
@@ -70,7 +70,7 @@ async def test_a_client_of_a_node_without_the_class_gets_the_same_error(autojump
             await client.create_group("tags", Tags, replicas=1)
 
 
-async def test_the_time_limit_grows_with_the_number_of_new_groups(autojump_clock, monkeypatch):
+async def test_the_time_limit_grows_with_the_number_of_new_groups(virtual_time, monkeypatch):
     open_placed = LocalReplicas.open_placed
 
     async def open_slowly(*arguments):
@@ -87,7 +87,7 @@ async def test_the_time_limit_grows_with_the_number_of_new_groups(autojump_clock
         assert trio.current_time() - began >= 70
 
 
-async def test_a_database_needs_a_real_disk(autojump_clock):
+async def test_a_database_needs_a_real_disk(virtual_time):
     class Rows(ReplicatedDatabase):
         pass
 

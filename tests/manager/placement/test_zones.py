@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 import trio
-from trio.testing import MockClock
 
 from tests.manager.cluster import Cluster
 from trioraft import PlacementConfig
@@ -63,7 +62,7 @@ async def bring_back(cluster: Cluster, lost: Collection[int]) -> None:
     await trio.sleep(15)  # let them learn which of their replicas have moved
 
 
-async def test_groups_and_the_directory_survive_a_zone(autojump_clock: MockClock) -> None:
+async def test_groups_and_the_directory_survive_a_zone(virtual_time: None) -> None:
     async with placing(6, placement=in_zones()) as cluster:
         for number in range(4):
             assert is_safe((await cluster.nodes[6].up.create_group(f"g{number}", Jobs)).nodes)
@@ -72,7 +71,7 @@ async def test_groups_and_the_directory_survive_a_zone(autojump_clock: MockClock
 
 
 async def test_groups_from_before_a_zone_existed_are_repaired_unasked(
-    autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
+    virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with placing(5, started=[1, 2, 3, 4], placement=in_zones()) as cluster:
         await trio.sleep(15)
@@ -84,7 +83,7 @@ async def test_groups_from_before_a_zone_existed_are_repaired_unasked(
         await until_safe(cluster)
 
 
-async def test_a_resized_group_never_has_four_voters(autojump_clock: MockClock) -> None:
+async def test_a_resized_group_never_has_four_voters(virtual_time: None) -> None:
     async with placing(5, placement=in_zones()) as cluster:
         group = await up(cluster).up.create_group("jobs", Jobs)
         await until_safe(cluster)
@@ -98,7 +97,7 @@ async def test_a_resized_group_never_has_four_voters(autojump_clock: MockClock) 
 
 
 @pytest.mark.slow
-async def test_a_zone_that_was_replaced_gets_its_replicas_back(autojump_clock: MockClock) -> None:
+async def test_a_zone_that_was_replaced_gets_its_replicas_back(virtual_time: None) -> None:
     async with placing(6, placement=in_zones(replace_after=20)) as cluster:
         for number in range(4):
             await up(cluster).up.create_group(f"g{number}", Jobs)
@@ -114,7 +113,7 @@ async def test_a_zone_that_was_replaced_gets_its_replicas_back(autojump_clock: M
 
 @pytest.mark.slow
 async def test_groups_created_during_a_partition_are_repaired_when_it_heals(
-    autojump_clock: MockClock,
+    virtual_time: None,
 ) -> None:
     async with placing(5, placement=in_zones()) as cluster:
         await until_safe(cluster)
@@ -128,7 +127,7 @@ async def test_groups_created_during_a_partition_are_repaired_when_it_heals(
 
 @pytest.mark.slow
 async def test_a_node_that_returns_in_another_zone_loses_replicas(
-    autojump_clock: MockClock,
+    virtual_time: None,
 ) -> None:
     async with placing(6, placement=in_zones()) as cluster:
         for number in range(4):
@@ -145,7 +144,7 @@ async def test_a_node_that_returns_in_another_zone_loses_replicas(
 @pytest.mark.parametrize("zone", "abc")
 @pytest.mark.parametrize("operation", ["drain", "resize"])
 async def test_a_zone_is_lost_at_each_step_of_a_move(
-    autojump_clock: MockClock, operation: str, zone: str
+    virtual_time: None, operation: str, zone: str
 ) -> None:
     """A step is a change in what any replica knows of the configurations."""
     kinds = set[str]()
@@ -202,7 +201,7 @@ async def gather_leaders(cluster: Cluster) -> None:
 
 
 async def test_leaders_even_out_after_a_while_and_then_stay(
-    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each node sees only some of the groups, so its own view would make it give away too many."""
     monkeypatch.setattr(_leaders, "INTERVAL", 18)
@@ -223,7 +222,7 @@ async def test_leaders_even_out_after_a_while_and_then_stay(
 
 @pytest.mark.slow
 async def test_a_restarted_node_gets_leaders_later_and_a_draining_node_none(
-    autojump_clock: MockClock,
+    virtual_time: None,
 ) -> None:
     async with placing(3, seconds=900, placement=in_zones({}, even_leaders=True)) as cluster:
         for number in range(9):

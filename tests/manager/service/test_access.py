@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 import trio
-from trio.testing import MockClock
 
 import trioraft
 from tests.certificates import Mint
@@ -108,7 +107,7 @@ async def test_nodes_and_restricted_clients_open_groups_by_name(tmp_path: Path) 
 
 @pytest.mark.parametrize("has_quorum", [True, False])
 async def test_a_forbidden_group_looks_like_one_that_does_not_exist(
-    autojump_clock: MockClock, has_quorum: bool
+    virtual_time: None, has_quorum: bool
 ) -> None:
     async with placing(3) as cluster:
         manager = cluster.nodes[1].up

@@ -53,9 +53,7 @@ def connect(monkeypatch: pytest.MonkeyPatch) -> Connect:
     return connect_to
 
 
-async def test_a_node_reports_its_status_and_groups(
-    autojump_clock: object, connect: Connect
-) -> None:
+async def test_a_node_reports_its_status_and_groups(virtual_time: None, connect: Connect) -> None:
     with trio.fail_after(60):
         async with running_cluster(groups=30) as cluster:
             for group_id in cluster.group_ids:
@@ -72,7 +70,7 @@ async def test_a_node_reports_its_status_and_groups(
 
 
 async def test_a_follower_forwards_admin_requests_to_the_leader(
-    autojump_clock: object, connect: Connect
+    virtual_time: None, connect: Connect
 ) -> None:
     with trio.fail_after(120):
         async with running_cluster(nodes=4, members=(1, 2, 3)) as cluster:
@@ -104,9 +102,7 @@ async def test_a_follower_forwards_admin_requests_to_the_leader(
                 assert (await connection.call("snapshot", 1))[0] >= applied
 
 
-async def test_bad_requests_raise_descriptive_errors(
-    autojump_clock: object, connect: Connect
-) -> None:
+async def test_bad_requests_raise_descriptive_errors(virtual_time: None, connect: Connect) -> None:
     with trio.fail_after(60):
         async with running_cluster(groups=12) as cluster, connect(cluster, 1) as connection:
             for method in "group", "transfer":

@@ -5,15 +5,11 @@ from __future__ import annotations
 import functools
 import io
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from contextvars import ContextVar
 from inspect import isawaitable
-from typing import Any, NamedTuple, TextIO
-from unittest.mock import patch
-
-from outcome import capture
+from typing import NamedTuple, TextIO
 
 import trioraft
 from trioraft.cli._main import _parser
@@ -49,22 +45,6 @@ def separate_outputs() -> Iterator[None]:
         redirect_stdout(_TaskStream(_stdout, sys.stdout)),
         redirect_stderr(_TaskStream(_stderr, sys.stderr)),
     ):
-        yield
-
-
-@contextmanager
-def instant_threads() -> Iterator[None]:
-    """Keep virtual time still while a command works on files.
-
-    Commands and `trio.Path` hold the original `run_sync`, which `virtual_world` cannot replace. The
-    clock would race ahead while their threads wait for the disk.
-    """
-
-    def start(function: Callable[[], Any], deliver: Callable[..., Any], *_: Any) -> None:
-        with ThreadPoolExecutor(1) as thread:
-            thread.submit(lambda: deliver(capture(function))).result()
-
-    with patch("trio._threads.start_thread_soon", start):
         yield
 
 

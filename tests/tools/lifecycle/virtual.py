@@ -24,17 +24,18 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.clocks import repeatable
 from trioraft.client import connect_node
 from trioraft.manager import why_not_ready
-from trioraft.objects import Counter as CounterObject, Election, Lock, Map, Queue, Set, _leases
-from trioraft.storage import RealDisk, SimulatedDisk
+from trioraft.objects import Counter as CounterObject, Election, Lock, Map, Queue, Set
+from trioraft.storage import SimulatedDisk
 from trioraft.testing.cluster import _host
 from trioraft.testing.cluster._world import RunQueue, _own_modules, _replace, virtual_world
 from trioraft.transport import MemoryNetwork
 
 from . import shop_v1, shop_v2
 from .faults import SYNC_SECONDS, Faults
-from .in_process import instant_threads, run_command, separate_outputs
+from .in_process import run_command, separate_outputs
 from .kinds import object_names
 from .ledger import ScenarioError, require
 from .load import Load
@@ -176,32 +177,19 @@ async def _copy(directory: Path, disk: SimulatedDisk) -> None:
 @contextmanager
 def confined(network: MemoryNetwork, seed: int) -> Iterator[None]:
     """Connect the CLI to a network, and remove what `virtual_world` leaves to chance."""
-    rng, seed_generator = random.Random(f"{seed}/system"), random.Random.seed
-
-    def seed_from_run(self: random.Random, value: Any = None) -> None:
-        seed_generator(self, rng.getrandbits(64) if value is None else value)
-
-    async def without_log_thread(self: RealDisk, directory: str, **_: Any) -> RealDisk:
-        return self
 
     def connect(address: str, **options: Any) -> Any:
         return connect_node(address, **options | {"network": network})
 
-    _leases._RANDOM.seed(seed)
     with ExitStack() as stack:
         # Logging has timers, so a run would depend on the level.
         logger = logging.getLogger("trioraft")
         stack.callback(logger.setLevel, logger.level)
         logger.setLevel(logging.INFO)
         gc.collect()
-        gc.disable()
-        stack.callback(gc.enable)
+        stack.enter_context(repeatable(seed))
         for module, name, value in _replace({connect_node: connect}, _own_modules()):
             stack.callback(setattr, module, name, value)
-        stack.enter_context(patch("random._urandom", rng.randbytes))
-        stack.enter_context(patch("random.Random.seed", seed_from_run))
-        stack.enter_context(instant_threads())
-        stack.enter_context(patch.object(RealDisk, "for_log", without_log_thread))
         # These two poll at a pace that suits the default timing.
         stack.enter_context(patch("trioraft.manager.admin._monitor._INTERVAL", 1.0))
         stack.enter_context(patch("trioraft.manager.admin._checker.INTERVAL", 10.0))

@@ -34,7 +34,7 @@ from .._names import ids_of
 from .._output import nodes
 from ._copier import Copier, FetchedDirectory
 from ._cut import Cut, CutError
-from ._part_file import PartFile, RunSync
+from ._part_file import PartFile
 from ._survey import Dial, Survey, open_tasks
 
 _OPEN_ROUNDS: Final = 3
@@ -77,7 +77,6 @@ async def back_up(
     groups: Sequence[GroupId | str] = (),
     stale: bool = False,
     patience: float = BACKUP_TIMEOUT,
-    run_sync: RunSync = trio.to_thread.run_sync,
 ) -> Outcome:
     """Copy groups to a file. The file is also written if the outcome is incomplete.
 
@@ -99,7 +98,7 @@ async def back_up(
         survey = Survey(first, dial, connections)
         await _refresh(survey)
         chosen = await _resolve(survey, groups)
-        file = await PartFile.open(path, run_sync)
+        file = await PartFile.open(path)
         try:
             scope = "chosen" if chosen else "node" if dial is None else "cluster"
             copier = Copier(survey, file, stale=stale, scope=scope)

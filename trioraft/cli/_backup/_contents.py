@@ -29,7 +29,6 @@ from ...wire import (
     read_manifest,
 )
 from .._output import RefusedError, progress
-from ._part_file import RunSync
 
 _DIGEST_BYTES: Final = 32
 
@@ -125,26 +124,24 @@ class Contents:
         return [file.copies[group_id] for group_id, file in self.sources.items()]
 
 
-async def read_contents(
-    paths: Sequence[str | os.PathLike[str]], run_sync: RunSync = trio.to_thread.run_sync
-) -> Contents:
+async def read_contents(paths: Sequence[str | os.PathLike[str]]) -> Contents:
     """Read whole backups, and verify all their checksums.
 
     Raises:
         StorageError: ``backup``: one is truncated, corrupt or from a newer release; ``unreadable``.
         RefusedError: they are from different clusters.
     """
-    return Contents([await _read_file(os.fspath(path), run_sync) for path in paths])
+    return Contents([await _read_file(os.fspath(path)) for path in paths])
 
 
 @asynccontextmanager
-async def open_parts(path: str, run_sync: RunSync) -> AsyncIterator[AsyncIterator[BackupPart]]:
-    file: Any = await run_sync(open, path, "rb")
+async def open_parts(path: str) -> AsyncIterator[AsyncIterator[BackupPart]]:
+    file: Any = await trio.to_thread.run_sync(open, path, "rb")
     with file:
 
         async def read(offset: int, count: int) -> bytes:
             progress(path, offset)
-            data: bytes = await run_sync(file.read, count)
+            data: bytes = await trio.to_thread.run_sync(file.read, count)
             return data
 
         async with aclosing(read_backup(read, os.fstat(file.fileno()).st_size, path)) as parts:
@@ -194,16 +191,16 @@ def _read_tail(path: str) -> tuple[bytes, int]:
         return file.read(), total
 
 
-async def _read_file(path: str, run_sync: RunSync) -> BackupFile:
+async def _read_file(path: str) -> BackupFile:
     try:
-        tail, total = await run_sync(_read_tail, path)
+        tail, total = await trio.to_thread.run_sync(_read_tail, path)
         if not is_whole(tail):
             text = (
                 "this is not a complete backup: it is truncated, or another kind of file. To"
                 " resume an interrupted backup, run `trioraft backup` again with the same file"
             )
             raise StorageError("backup", path, text)
-        async with open_parts(path, run_sync) as parts:
+        async with open_parts(path) as parts:
             head = await anext(parts)
             rest = _Recorder(parts)
             found = await verify(rest)

@@ -8,11 +8,12 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Collection
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import attrs
+import trio
 
 from ..._errors import StorageError, WireError
 from ..._platform import require_posix_files
@@ -32,9 +33,6 @@ from ...wire import (
 
 PIECE_BYTES: Final = 256 << 10
 PART_SUFFIX: Final = ".part"
-
-RunSync: TypeAlias = Callable[..., Awaitable[Any]]
-"""Runs blocking file operations, like `trio.to_thread.run_sync`. A simulation runs them inline."""
 
 
 class _SnapshotCheck:
@@ -66,7 +64,6 @@ class PartFile:
     target: Path
     path: Path
     file: Any
-    run_sync: RunSync
     reader: BackupReader
     writer: BackupWriter
     copies: dict[int, GroupCopy]
@@ -78,19 +75,19 @@ class PartFile:
     check: _SnapshotCheck
 
     @classmethod
-    async def open(cls, target: Path, run_sync: RunSync) -> PartFile:
+    async def open(cls, target: Path) -> PartFile:
         """Open the partial file of `target`, and read what an interrupted backup left in it.
 
         Raises:
             StorageError: ``exists``, ``locked``, ``io``; ``backup``: it is another kind of file.
         """
-        await run_sync(_check_free, target)
+        await trio.to_thread.run_sync(_check_free, target)
         path = target.with_name(target.name + PART_SUFFIX)
-        file = await run_sync(_open, path)
+        file = await trio.to_thread.run_sync(_open, path)
         try:
-            reader, copies, check = await run_sync(_read_usable, file, path)
+            reader, copies, check = await trio.to_thread.run_sync(_read_usable, file, path)
             made = cls(
-                *(target, path, file, run_sync, reader, reader.continued(), copies),
+                *(target, path, file, reader, reader.continued(), copies),
                 *(reader.copy, reader.group_start, check),
             )
             # Drop any trailer, because this run may add more groups.
@@ -101,8 +98,8 @@ class PartFile:
         return made
 
     async def _cut(self, size: int) -> None:
-        await self.run_sync(self.file.truncate, size)
-        await self.run_sync(self.file.seek, size)
+        await trio.to_thread.run_sync(self.file.truncate, size)
+        await trio.to_thread.run_sync(self.file.seek, size)
 
     async def begin(self, head: BackupHead) -> None:
         """Write the header, or check that the existing one is of the same kind of backup."""
@@ -121,7 +118,7 @@ class PartFile:
         """Start a group's copy, discarding an incomplete one."""
         await self._drop_group()
         self.begun, self.check = copy, _SnapshotCheck(copy)
-        self.begun_at = await self.run_sync(self.file.tell)
+        self.begun_at = await trio.to_thread.run_sync(self.file.tell)
         await self._write(self.writer.begin_group(copy))
 
     async def add_piece(self, data: bytes) -> None:
@@ -151,9 +148,9 @@ class PartFile:
                 break
             start = offset
         if start is not None:
-            await self.run_sync(self.file.truncate, start)
-            await self.run_sync(self.file.seek, 0)
-            found = await self.run_sync(_read_usable, self.file, self.path)
+            await trio.to_thread.run_sync(self.file.truncate, start)
+            await trio.to_thread.run_sync(self.file.seek, 0)
+            found = await trio.to_thread.run_sync(_read_usable, self.file, self.path)
             self.reader, self.copies, self.check = found
             self.writer, self.begun = self.reader.continued(), None
 
@@ -165,7 +162,7 @@ class PartFile:
 
     async def _write(self, data: bytes) -> None:
         try:
-            await self.run_sync(_write, self.file, data)
+            await trio.to_thread.run_sync(_write, self.file, data)
         except OSError as error:
             text = (
                 f"{error.strerror or error}: the partial file is kept, and the next run resumes it"
@@ -175,12 +172,12 @@ class PartFile:
     async def finish(self, gaps: BackupGaps) -> None:
         """Write the trailer, sync the file, and give it its final name."""
         await self._drop_group()
-        await self.run_sync(self.file.seek, 0)
+        await trio.to_thread.run_sync(self.file.seek, 0)
         await self._write(self.writer.prefix(gaps))
-        await self.run_sync(self.file.seek, 0, os.SEEK_END)
+        await trio.to_thread.run_sync(self.file.seek, 0, os.SEEK_END)
         await self._write(self.writer.finish(gaps))
         try:
-            await self.run_sync(self._publish)
+            await trio.to_thread.run_sync(self._publish)
         except OSError as error:
             raise StorageError("io", str(self.path), error.strerror or str(error)) from error
 

@@ -40,7 +40,7 @@ from .._names import ids_of
 from .._output import RefusedError, listed, nodes
 from .._recover import node_of
 from ._contents import BackupFile, Contents, open_parts
-from ._part_file import PIECE_BYTES, RunSync
+from ._part_file import PIECE_BYTES
 
 _DIRECTORY_VOTERS: Final = 3
 _SHOWN: Final = 20
@@ -79,7 +79,6 @@ async def make_cluster(
     floor: Index = 0,
     kind: type[WalStorage | FileStorage] = WalStorage,
     disk: Disk | None = None,
-    run_sync: RunSync = trio.to_thread.run_sync,
     randbelow: Callable[[int], int] = secrets.randbelow,
 ) -> Restored:
     """Create a data directory for each node of a new cluster.
@@ -145,7 +144,7 @@ async def make_cluster(
             if resumed := mine & {c.key.group_id for c in contents.copies if c.has_exchange}:
                 await storage.write_resume_markers(dict.fromkeys(sorted(resumed), True))
             for file in contents.files:
-                async with open_parts(file.path, run_sync) as parts:
+                async with open_parts(file.path) as parts:
                     await take_groups(parts, partial(take, file))
             if directory:
                 old = contents.sources[DIRECTORY].copies[DIRECTORY]
