@@ -238,6 +238,16 @@ def test_only_reads_are_renumbered_and_a_running_query_is_cancelled() -> None:
     assert cancelled == [first.number, second.number]
 
 
+def test_a_renumbered_read_keeps_its_deadline() -> None:
+    forwards, reader, writer = make(), Caller(), Caller()
+    asked(forwards, reader, now=0, kind=RequestKind.READ_INDEX)
+    asked(forwards, writer, now=900)
+    assert len(forwards.renumber_reads(2)) == 1
+    forwards.expire(1000)
+    assert isinstance(reader.error, trioraft.OutcomeUnknownError)
+    assert writer.error is None
+
+
 def test_pending_requests_expire_oldest_first() -> None:
     forwards, first, second = make(), Caller(), Caller()
     asked(forwards, first, now=0)

@@ -86,16 +86,26 @@ async def test_repeated_losses_do_not_resend_a_response_forever() -> None:
     assert copies == _responses.SENDS_MAX
 
 
+async def test_the_newest_results_are_kept_when_their_bytes_exceed_the_limit() -> None:
+    link, size = Link(), Link.payload_bytes_max
+    count = _responses.BYTES_MAX // size
+    link.respond(*range(count + 3), size=size)
+    link.responses.lost()
+    assert link.flush() == [*range(count + 2, 2, -1)]
+    assert {each.outcome for each in link.sent} == {ForwardOutcome.RESULT}
+
+
 async def test_expired_responses_free_their_bytes(virtual_time: None) -> None:
     link, size = Link(), Link.payload_bytes_max
     count = _responses.BYTES_MAX // size
     for _ in range(2):
+        link.is_up = False
         link.respond(*range(count + 1), size=size)
-        link.responses.lost()
+        link.is_up = True
         link.flush()
         assert [each.outcome for each in link.sent] == [
-            ForwardOutcome.UNKNOWN,
             *[ForwardOutcome.RESULT] * count,
+            ForwardOutcome.UNKNOWN,
         ]
         await trio.sleep(TIMEOUT + 1)
         link.responses.lost()

@@ -18,7 +18,6 @@ import math
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from itertools import takewhile
 from typing import Any, Final
 
 import attrs
@@ -337,6 +336,8 @@ class Forwards:
             waiting[pending.number] = pending
             request = Forward(self._incarnation, pending.number, pending.payload, pending.kind)
             requests.append(Envelope(pending.group.key, request))
+        if requests:  # `expire` stops at the first request that has time left
+            self._pending[peer] = dict(sorted(waiting.items(), key=lambda item: item[1].expires))
         return requests
 
     def lost(self, peer: NodeId) -> None:
@@ -398,7 +399,7 @@ class Forwards:
     def _end_grace(self, peer: NodeId, last: int) -> None:
         waiting = self._pending.get(peer, {})
         reason = f"a connection with node {peer} was interrupted, and no response has arrived since"
-        for number in [*takewhile(lambda number: number <= last, waiting)]:
+        for number in [number for number in waiting if number <= last]:
             if (pending := waiting.pop(number, None)) is not None:
                 self._give_up(pending, reason, TransportError("lost", peer, reason))
 

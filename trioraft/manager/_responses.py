@@ -30,7 +30,7 @@ DUE_MAX: Final = 65536
 """How many responses may be due: the default of the peer's `forwards_max`."""
 
 BYTES_MAX: Final = 16 << 20
-"""The total size of the results that are kept. Beyond it, only a report of the loss is kept."""
+"""The total size of the results that are kept. If due ones fill it, the loss is reported."""
 
 SENDS_MAX: Final = 4
 """How often the append connection gets one response. Resending can itself overflow the queue."""
@@ -77,6 +77,9 @@ class Responses:
             reply = unknown_reply(reply, "the result is too large for a frame")
             size = len(reply.body)
         envelopes = (Envelope(key, reply),)
+        # Older results make way, because the newest are the most likely to be lost.
+        while self._sent and self._bytes + size > BYTES_MAX >= size:
+            self._forget(self._sent.popleft())
         if self._bytes + size > BYTES_MAX:
             reply = unknown_reply(reply, "the response was lost")
             size = len(reply.body)
@@ -84,23 +87,21 @@ class Responses:
         if transport.has_room(peer):
             transport.send_append_entries(peer, envelopes)
             self._sent.append((key, reply, begun, 1))
-            if len(self._sent) > SENT_MAX:
-                self._bytes -= len(self._sent.popleft()[1].body)
-            return
-        # This copy may be dropped without a report, but it usually arrives sooner.
-        send = transport.send_append_entries if reaches(transport, peer) else transport.send_vote
-        send(peer, envelopes)
-        self._due.append((key, reply, begun, 0))
+        else:
+            # This copy may be dropped without a report, but it usually arrives sooner.
+            is_open = reaches(transport, peer)
+            (transport.send_append_entries if is_open else transport.send_vote)(peer, envelopes)
+            self._due.append((key, reply, begun, 0))
         self._trim()
 
     def lost(self) -> None:
         """Make the sent responses due, because some of them may have been lost."""
         while self._sent:
-            kept = self._sent.pop()  # the newest is the most likely to be lost
-            if kept[3] < SENDS_MAX:
+            *_, sends = kept = self._sent.pop()  # the newest is the most likely to be lost
+            if sends < SENDS_MAX:
                 self._due.append(kept)
             else:
-                self._bytes -= len(kept[1].body)
+                self._forget(kept)
         self._trim()
 
     def flush(self) -> None:
@@ -109,7 +110,7 @@ class Responses:
         limit = trio.current_time() - self._timeout
         for queue in (self._sent, self._due):
             while queue and queue[0][2] < limit:
-                self._bytes -= len(queue.popleft()[1].body)
+                self._forget(queue.popleft())
         for _ in range(min(len(self._due), FLUSH_MAX)):
             if not transport.has_room(peer):
                 break
@@ -126,6 +127,10 @@ class Responses:
 
     def _trim(self) -> None:
         while len(self._sent) > SENT_MAX:
-            self._bytes -= len(self._sent.popleft()[1].body)
+            self._forget(self._sent.popleft())
         while len(self._due) > DUE_MAX:
-            self._bytes -= len(self._due.pop()[1].body)
+            self._forget(self._due.pop())
+
+    def _forget(self, kept: _Kept) -> None:
+        _, reply, _, _ = kept
+        self._bytes -= len(reply.body)
