@@ -53,7 +53,6 @@ class Decommissioner:
 
     def __init__(self, parts: NodeParts, config: PlacementConfig) -> None:
         self._parts, self._config = parts, config
-        self._caught_up, self._live = parts.directory.caught_up, parts.directory.live
         self._deleting = dict[NodeId, tuple[int, float]]()
         """Per decommissioned node, how many replicas it has yet to delete, and since when."""
 
@@ -66,7 +65,7 @@ class Decommissioner:
             _check_known(directory, node_id)
             if node_id in directory.decommissioned and not force:
                 return
-            live = self._live()
+            live = self._parts.directory.live()
             if not directory.nodes.keys() - directory.draining() - {node_id}:
                 raise PlacementError(
                     f"no node would be left without node {node_id}: add another one first"
@@ -115,7 +114,7 @@ class Decommissioner:
         moves = await self._moves_off(directory, node_id)
         if node_id not in directory.decommissioned:
             raise PlacementError(f"the decommission of node {node_id} was cancelled")
-        live = self._live()
+        live = self._parts.directory.live()
         blocked = {move.group: move for move in moves if move.is_blocked}
         status = self._parts.replicas.get(DIRECTORY).status()
         obstacle = ""
@@ -131,7 +130,7 @@ class Decommissioner:
 
     async def rebalance_progress(self) -> Progress:
         """Report what is left of the current rebalance."""
-        directory, live = await self._read_directory(), self._live()
+        directory, live = await self._read_directory(), self._parts.directory.live()
         moves = remaining_moves(
             directory, live, directory.leaving, is_balancing=directory.is_balancing
         )
@@ -151,7 +150,7 @@ class Decommissioner:
             force: ignore the named groups that it holds.
         """
         with trio.move_on_after(_ASK_SECONDS), suppress(RaftError):  # or use the local state
-            await self._caught_up()
+            await self._parts.directory.caught_up()
         if (directory := _local_directory(self._parts)) is None:
             return
         if not force and (held := _held_by(directory, node_id)):
@@ -177,7 +176,7 @@ class Decommissioner:
         found = await survey_groups(self._parts, node_id)
         moves = remaining_moves(
             directory,
-            self._live(),
+            self._parts.directory.live(),
             directory.leaving,
             decommissioning=node_id,
             is_balancing=False,
@@ -195,7 +194,9 @@ class Decommissioner:
                 )
         voters = self._parts.replicas.get(DIRECTORY).status().voters
         wanted = len(self._config.directory or directory.initial_voters)
-        if reason := why_voter_stays(directory, voters, wanted, self._live(), node_id):
+        if reason := why_voter_stays(
+            directory, voters, wanted, self._parts.directory.live(), node_id
+        ):
             moves.append(blocked_move(DIRECTORY, "directory", node_id, reason))
         return moves
 
@@ -208,7 +209,7 @@ class Decommissioner:
 
     async def _read_directory(self) -> Directory:
         with trio.move_on_after(STALL_SECONDS):
-            return await self._caught_up()
+            return await self._parts.directory.caught_up()
         raise NotLeaderError(
             None, "the group directory has no quorum: `trioraft explain directory` says why"
         )
