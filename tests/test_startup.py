@@ -199,3 +199,26 @@ for names in (sys.argv[1:], sys.argv[:0:-1]):
         *("objects.Map", "objects.ReplicatedDatabase", "Replicated", "storage.inspect_directory"),
         *("RaftGroup", "MultiRaftConfig", "web.open_http", "serve.TOP_KEYS", "TlsConfig"),
     )
+
+
+@processes
+def test_a_child_that_is_forked_during_the_first_use_of_a_name_can_use_it(
+    terminal: Terminal,
+) -> None:
+    program = """
+import faulthandler, os, sys, threading, warnings
+import trioraft
+
+warnings.simplefilter("ignore")  # forking with threads
+reached = threading.Event()
+sys.addaudithook(lambda event, data: event == "import" and data[0] == "trio" and reached.set())
+thread = threading.Thread(target=lambda: trioraft.connect)
+thread.start()
+reached.wait()
+if not (child := os.fork()):
+    faulthandler.dump_traceback_later(30, exit=True)
+    os._exit(0 if callable(trioraft.connect) and callable(trioraft.objects.Map) else 1)
+thread.join()
+assert os.waitpid(child, 0) == (child, 0)
+"""
+    terminal.run("-c", program)

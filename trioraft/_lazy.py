@@ -9,10 +9,51 @@ import in the middle of an operation.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import os
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from importlib import import_module
 from importlib.util import find_spec
-from typing import Any
+from typing import Any, Final
+
+_FORK_WAIT_SECONDS: Final = 30.0
+"""The limit matters only if the importing thread needs a module that the forking one imports."""
+
+_importers: Final[list[int]] = []
+"""The threads inside `importing`, once per nesting level."""
+_importers_changed: Final = threading.Condition()
+
+
+@contextmanager
+def importing() -> Iterator[None]:
+    """Delay a fork in another thread until the block ends. The child would inherit the locks of
+    half-imported modules, and hang when it uses them.
+    """
+    thread = threading.get_ident()
+    with _importers_changed:
+        _importers.append(thread)
+    try:
+        yield
+    finally:
+        with _importers_changed:
+            _importers.remove(thread)
+            _importers_changed.notify_all()
+
+
+def _before_fork() -> None:
+    _importers_changed.acquire()
+    _importers_changed.wait_for(
+        lambda: {*_importers} <= {threading.get_ident()}, _FORK_WAIT_SECONDS
+    )
+
+
+if hasattr(os, "register_at_fork"):  # not on Windows
+    os.register_at_fork(
+        before=_before_fork,
+        after_in_parent=_importers_changed.release,
+        after_in_child=_importers_changed.release,
+    )
 
 
 def export(namespace: dict[str, Any], exports: Mapping[str, str], subpackages: str = "") -> None:
@@ -35,8 +76,9 @@ def export(namespace: dict[str, Any], exports: Mapping[str, str], subpackages: s
     def list_names() -> list[str]:
         return sorted({*namespace, *origins, *subpackages.split()})
 
+    @importing()
     def load(name: str) -> object:
-        # NB: no lock. Imports have their own, and another could deadlock with those.
+        # NB: no lock is held here. Imports have their own, and another could deadlock with those.
         if name in origins:
             module, original = origins[name]
             value = namespace[name] = getattr(_import(module, package), original)

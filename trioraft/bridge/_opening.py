@@ -11,6 +11,7 @@ from typing import Any, Generic, NoReturn, ParamSpec, TypeVar
 
 import trio
 
+from .._lazy import importing
 from ._blocking import Portal
 
 P = ParamSpec("P")
@@ -78,7 +79,8 @@ def on_either_loop(
             manager = function(*args, **kwargs)
             if trio.lowlevel.in_trio_task():
                 return manager
-            from ._asyncio import open_on_asyncio  # late: other programs need not load asyncio
+            with importing():  # late: other programs need not load asyncio
+                from ._asyncio import open_on_asyncio
 
             return open_on_asyncio(manager, is_node=is_node)
 
