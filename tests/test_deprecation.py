@@ -13,6 +13,7 @@ import trio
 
 import trioraft
 import trioraft.blocking
+from tests.real_node import node
 from trioraft.core import Durable, Outline
 from trioraft.objects import Counter
 
@@ -93,6 +94,16 @@ def test_an_asyncio_proxy_warns_in_the_callers_task():
                 assert set(await group.code_versions()) == {1}
 
     asyncio.run(main())
+
+
+def test_a_proxy_warns_when_a_deprecated_property_is_set(tmp_path):
+    address = f"unix:{tmp_path}/s"
+    arguments = node(tmp_path / "data", server=trioraft.RpcServerConfig(bind_addr=address))
+    with trioraft.blocking.open_manager(**arguments), trioraft.blocking.connect(address) as cluster:
+        with warns_once("patience", "connect()"):
+            cluster.patience = 5
+        with warns_once("patience"):
+            assert cluster.patience == 5
 
 
 def test_deprecated_arguments_warn():

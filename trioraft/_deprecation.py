@@ -47,7 +47,12 @@ def deprecated(advice: str, name: str = "") -> Callable[[F], F]:
     return decorate
 
 
+def advice_of(method: object) -> str | None:
+    """Return the advice of a method that is `deprecated`, or None."""
+    return getattr(method, "_advice", None)
+
+
 def deprecated_like(original: object, name: str, forward: F) -> F:
     """Return `forward`, which warns in its caller's thread if the method `original` does."""
-    advice: str | None = getattr(original, "_advice", None)
+    advice = advice_of(original)
     return forward if advice is None else deprecated(advice, name)(forward)

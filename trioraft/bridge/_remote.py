@@ -19,7 +19,7 @@ from typing import Any, ClassVar, Final, NoReturn, Self, TypeVar, cast
 
 import attrs
 
-from .._deprecation import deprecated_like
+from .._deprecation import advice_of, deprecated_like, warn_deprecated
 from ..objects import Watch
 from ..replicated import Method, Replicated
 from ._thread import Bridge, HostedIterator
@@ -68,6 +68,9 @@ class Remote:
                 " it in a method that is marked with @command, and call that"
             )
         else:
+            member = getattr(type(self._target), name, None)
+            if isinstance(member, property) and (advice := advice_of(member.fset)):
+                warn_deprecated(f"{type(self).__name__}.{name}", advice)
             self._access(partial(setattr, self._target, name, value))
 
     def __dir__(self) -> list[str]:
