@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import gc
 import random
 from collections.abc import Awaitable, Callable, Iterator
@@ -60,10 +59,22 @@ def run_virtual(seed: int, test: Callable[[], Awaitable[Any]], **options: Any) -
 
 
 @pytest.fixture
-def virtual_time(request: pytest.FixtureRequest, seed: int) -> None:
+def virtual_time(
+    request: pytest.FixtureRequest, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Run the test and its async fixtures with `run_virtual`."""
-    mark = pytest.mark.trio(run=functools.partial(run_virtual, seed))
-    request.node.add_marker(mark, append=False)  # pytest-trio uses the first mark
+
+    def run(test: Callable[[], Awaitable[Any]], **options: Any) -> Any:
+        async def test_and_undo() -> Any:
+            try:
+                return await test()
+            finally:
+                # Later, undoing the patch of a clock would put this world's clock back for good.
+                monkeypatch.undo()
+
+        return run_virtual(seed, test_and_undo, **options)
+
+    request.node.add_marker(pytest.mark.trio(run=run), append=False)  # the first mark counts
 
 
 def jump(seconds: float) -> None:

@@ -20,7 +20,7 @@ from tests.limits import TIME_LIMIT, time_limit
 
 LONG_TESTS = Path(__file__).with_name("long_tests.txt")
 
-LONG_SECONDS = 0.25
+LONG_SECONDS = 0.2
 """A test that takes longer than this, with its fixtures, is `long`."""
 
 

@@ -38,6 +38,7 @@ def save_files(text, directory):
 @pytest.mark.parametrize(
     "page", ["README.md", pytest.param("docs/quickstart.md", marks=pytest.mark.slow)]
 )
+@pytest.mark.smoke
 def test_the_commands_and_programs_run_as_printed(page, terminal):
     text = (ROOT / page).read_text()
     save_files(text, terminal.directory)
@@ -78,9 +79,9 @@ def test_the_embedded_nodes_of_the_quickstart(terminal):
 
 def test_the_first_screen_has_the_test_command_of_ci():
     assert "nox -s tests" in "\n".join(README.splitlines()[:24])
-    # CI runs the same session, and adds a sample of the slow tests.
+    # CI runs the same session without arguments, and then the other tests.
     script = (ROOT / ".ci" / "run").read_text()
-    assert re.search(r'"\$\{nox\[@\]\}" -s tests --no-install -- --sample=\d+\n', script)
+    assert re.search(r" -s tests --no-install\n.* -s long --no-install\n", script)
 
 
 def nox_sessions() -> set[str]:

@@ -82,6 +82,7 @@ def status_of(url, token=None):
             return error.status
 
 
+@pytest.mark.smoke
 def test_a_node_under_systemd(start):
     write(SHOP, "shop.py")
     write(ALONE + 'http = "127.0.0.1:0"\nobjects = ["shop:Shop"]')

@@ -109,7 +109,7 @@ class DeprecatedGroupMembers:
     def successors(self) -> list[NodeId]:
         return self._driver.successors()
 
-    @deprecated("use propose(), read_barrier(), change_membership() or transfer_leadership()")
+    @deprecated("use propose(), read() or the method for that kind of request")
     def hand_over(
         self, kind: RequestKind, payload: bytes, token: Token, *, forwarded: bool = False
     ) -> None:

@@ -182,13 +182,9 @@ def damage_directory(rng: Random, _good: bytes) -> bytes:
     return write_backup(records, payloads)
 
 
-async def _run_here(function: Any, *args: Any) -> Any:
-    return function(*args)
-
-
 async def read_backup(path: Any, data: bytes) -> None:
-    await _run_here(path.write_bytes, data)
-    contents = await read_contents([path], _run_here)
+    path.write_bytes(data)
+    contents = await read_contents([path])
     contents.outside_cut(contents.sources)
 
 
