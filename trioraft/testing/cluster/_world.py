@@ -22,7 +22,6 @@ from typing import Any, Final, cast
 import outcome
 import trio
 import trio.testing
-from trio import _path as trio_path  # has its own reference to `run_sync`
 from trio._core import _run as trio_run  # Trio has no public API for task order
 
 EPOCH: Final = 1_800_000_000.0
@@ -111,7 +110,8 @@ def virtual_world(seed: int) -> Iterator[RunQueue]:
     # NB: only the library gets the CPU clock. Other threads would draw from it at random moments.
     own = shared | {time.perf_counter: _cpu_clock(mock, random.Random(f"{seed}/work"))}
     originals = {new: old for old, new in (*shared.items(), *own.items())}
-    others = [time, trio.to_thread, trio.from_thread, trio_path]
+    # The module of `trio.Path` has its own reference to `run_sync`.
+    others = [time, trio.to_thread, trio.from_thread, sys.modules["trio._path"]]
     _replace(shared, others)
     _replace(own, _own_modules())
     order = trio_run._r, trio_run._ALLOW_DETERMINISTIC_SCHEDULING
