@@ -236,6 +236,8 @@ async def test_an_unanswered_write_ends_the_connection(monkeypatch):
 
 async def test_a_stall_of_this_process_is_not_silence_of_the_other(monkeypatch):
     monkeypatch.setattr(_dialler, "SILENCE_SECONDS", 0.01)
+    # The other side runs in this process too, so any further pause delays its response.
+    monkeypatch.setattr(_stream, "_GRACE_SECONDS", 20)
     async with listening() as site:
         dialled, accepted = await site.connect()
         for _ in range(3):
