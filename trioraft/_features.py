@@ -12,6 +12,7 @@ level  adds
 2      typed values in calls, results and snapshots; logs that continue above a token floor
 3      waiting in line for locks and jobs, `Queue.put_new`, and operations on several keys of a map
 4      timers, messages and transactions across groups
+5      strict groups, finished values, and trials that are undone exactly
 =====  =============================================================================================
 
 A released level never changes, because entries must replay under the level they were logged at.
@@ -19,5 +20,5 @@ A released level never changes, because entries must replay under the level they
 
 from typing import Final
 
-FEATURE_LEVEL: Final = 4
+FEATURE_LEVEL: Final = 5
 """The highest level that this code supports."""

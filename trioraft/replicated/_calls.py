@@ -60,6 +60,8 @@ class Calls:
         """The version in use, as known to this replica. 0 in a client that has not learned it."""
         self.level: int = _features.FEATURE_LEVEL
         """The group's feature level, as of the entry that is being applied."""
+        self.is_strict = False
+        """Whether a command that raises is undone. It is replicated state."""
         self.initial: dict[str, Any] = {}
         """The object's attributes as `__init__` left them, packed."""
         self.migrating_from = 0
@@ -85,6 +87,13 @@ class Calls:
         self.plain_calls: Final = Counter[str]()
         """How often `_mistakes` has checked each plain method."""
         self.caller: Final = ObjectCaller(self, machine)
+
+    @property
+    def checks_arguments(self) -> bool:
+        """Whether arguments must match their annotations before they enter the log. The keyword
+        counts too, because a caller may lag behind the entry that made the group strict.
+        """
+        return self.is_strict or self._machine._trioraft_is_strict
 
     @overload
     def run(self, body: Body, arguments: dict[str, Any], context: ApplyContext | None) -> bytes: ...

@@ -176,6 +176,7 @@ class Replicated(StateMachine):
     _trioraft_has_levels: ClassVar[bool] = True
 
     _trioraft_methods: ClassVar[dict[str, Command[..., Any] | Query[..., Any]]] = {}
+    _trioraft_is_strict: ClassVar[bool] = False
     _trioraft_newest: ClassVar[int] = 1
     _trioraft_migrations: ClassVar[Migrations] = Migrations([], {})
     _trioraft_taken: ClassVar[frozenset[str]] = frozenset()
@@ -192,13 +193,18 @@ class Replicated(StateMachine):
         machine._trioraft = Calls(machine)
         return machine
 
-    def __init_subclass__(cls, *, is_base: bool = False, **arguments: Any) -> None:
+    def __init_subclass__(
+        cls, *, strict: bool | None = None, is_base: bool = False, **arguments: Any
+    ) -> None:
         """
         Args:
+            strict: commands are all or nothing. Subclasses inherit it.
             is_base: the class belongs to the library, and reserves the names that it defines.
         """
         super().__init_subclass__(**arguments)
         check_class(cls, Replicated, is_base=is_base)
+        if strict:
+            cls._trioraft_is_strict = True
         cls._trioraft_annotations = Annotations(cls)
         cls._trioraft_methods = find_methods(cls)
         cls._trioraft_migrations = find_migrations(cls, commands_of(cls).values())
