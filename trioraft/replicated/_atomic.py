@@ -18,7 +18,7 @@ from .._types import GroupId
 from ..sessions import LoopGuard
 from ._caller import ObjectGroup
 from ._calls import Calls
-from ._methods import QUERY_STEP, Call, CallCodec, Command
+from ._methods import QUERY_STEP, Call, CallCodec, Command, has_typed
 from ._results import is_unknown, open_answer, version_of
 from ._steps import Step
 from ._waiting import NotYet
@@ -182,7 +182,10 @@ async def _pack(steps: Sequence[Step[Any]]) -> dict[GroupId, list[_Packed]]:
         if isinstance(method, Command):
             call = await calls.caller.pack_command(group, method, each._args, each._kwargs)
         else:
-            call = Call(method.name, QUERY_STEP, method.body.pack(each._args, each._kwargs))
+            arguments = method.body.pack(each._args, each._kwargs)
+            if has_typed(arguments):
+                arguments = await calls.caller.for_level(group, method.body, arguments)
+            call = Call(method.name, QUERY_STEP, arguments)
         groups.setdefault(group.id, []).append(_Packed(number, each, call))
     for id, packed in groups.items():
         if (size := sum(len(CallCodec().encode(each.call)) for each in packed)) > BYTES_MAX:

@@ -84,6 +84,7 @@ def prepare(machine: Replicated, request: dict[str, Any]) -> bytes:
     body = method.bodies[version]
     try:
         arguments = _convert(body, unpack(request.get("args")), unpack(request.get("kwargs")))
+        arguments = body.for_level(arguments, machine._trioraft.level)
     except (TypeError, WireError, ValueError) as error:
         text = f"{body.name}{body}: {error}" if isinstance(error, TypeError) else str(error)
         return encode_result({"error": text, "is_signature": type(error) is TypeError}, PREPARE)

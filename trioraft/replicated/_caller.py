@@ -6,6 +6,7 @@ and sends it to the `ObjectGroup`. Commands go through a session, so they are ap
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
@@ -27,11 +28,11 @@ from .._types import GroupId, Index, NodeId
 from ..sessions import LoopGuard, Session
 from ._checking import EXCHANGE_LEVEL, needs_exchange
 from ._fields import EXTEND, FIELDS, FieldTable, covers, first_unused
-from ._methods import UPGRADE, Call, Command, Query, fields_in_code, has_typed
+from ._methods import UPGRADE, Body, Call, Command, Query, fields_in_code, has_typed
 from ._results import Outcome, is_unknown, is_waiting, lock_in, open_answer, version_of
 from ._waiting import Rounds
 from .exchange import read_after, run_in_line
-from .values import TYPED_LEVEL, pack
+from .values import FINISHED_LEVEL, TYPED_LEVEL, pack
 
 if TYPE_CHECKING:
     from ..group import ReadLevel
@@ -85,6 +86,9 @@ _LEVEL_CHECKS: Final = 20
 _LEVEL_INTERVAL: Final = 0.05
 """Seconds between two checks of a group's feature level."""
 
+_LEVEL_AGE_MAX: Final = 5.0
+"""Seconds after which a caller asks again whether a group has reached `FINISHED_LEVEL`."""
+
 _LOCKED_INTERVAL: Final = 0.05
 """Seconds between two attempts of a command that cannot wait in the line of a locked object."""
 
@@ -102,6 +106,7 @@ class ObjectCaller:
         self._learned_fields: FieldTable = {}
         """The table that the group last returned. A member's own replica may lag behind it."""
         self._fields_lock: trio.Lock | None = None
+        self._level_asked_at = -math.inf
         self._rounds: Rounds | None = None
         self.prior_reads: Final[dict[trio.lowlevel.Task, trio.Event]] = {}
         """Background reads that later commands must not overtake, each with its completion."""
@@ -121,7 +126,7 @@ class ObjectCaller:
         if call is None:
             call = await self.pack_command(group, method, args, kwargs)
         elif has_typed(call.arguments):
-            await self.admit(group, call, method.body.name)
+            call = await self.admit(group, call, method)
         answer = await self.submit(group, call)
         while call.version < method.newest and is_unknown(answer):
             # A migration overtook the call, so it did not run. Retry with the body now in use.
@@ -131,7 +136,7 @@ class ObjectCaller:
                 break
             call = newer
             if has_typed(call.arguments):
-                await self.admit(group, call, method.body.name)
+                call = await self.admit(group, call, method)
             answer = await self.submit(group, call)
         declared, body = self._machine.declared_errors, method.bodies[call.version]
         try:
@@ -173,14 +178,28 @@ class ObjectCaller:
         if self._calls.level < EXCHANGE_LEVEL and needs_exchange(self._machine, body):
             await self.require_level(group, EXCHANGE_LEVEL, body.name, " with timers or messages")
         if has_typed(call.arguments):
-            await self.admit(group, call, method.body.name)
+            call = await self.admit(group, call, method)
         return call
 
-    async def admit(self, group: ObjectGroup, call: Call, name: str) -> None:
-        """Check that all replicas can decode a command with typed arguments."""
-        if self._calls.level < TYPED_LEVEL:
-            await self.require_level(group, TYPED_LEVEL, name, " with typed arguments")
-        await self.check_fields(group, call.arguments, fields_in_code(type(self._machine)), name)
+    async def admit(self, group: ObjectGroup, call: Call, method: Command[..., Any]) -> Call:
+        """Return a command with typed arguments in a form that all replicas can decode."""
+        name, own = method.body.name, fields_in_code(type(self._machine))
+        if self._calls.level < FINISHED_LEVEL:
+            await self._learn_level(group)
+            arguments = await self.for_level(group, method.bodies[call.version], call.arguments)
+            call = call._replace(arguments=arguments)
+        await self.check_fields(group, call.arguments, own, name)
+        return call
+
+    async def _learn_level(self, group: ObjectGroup) -> None:
+        """Refresh the feature level, unless that was done recently. No response reports it, so a
+        client would otherwise never notice that it has risen.
+        """
+        self._fields_lock = self._fields_lock or trio.Lock()
+        async with self._fields_lock:  # later calls wait in `check_fields`, and stay in order
+            if trio.current_time() >= self._level_asked_at + _LEVEL_AGE_MAX:
+                await group.retry(group.read_barrier)
+                self._level_asked_at = trio.current_time()
 
     async def check_fields(
         self, group: ObjectGroup, arguments: dict[str, Any], own: FieldTable, name: str
@@ -334,8 +353,8 @@ class ObjectCaller:
         arguments = method.body.pack(args, kwargs)
         if method.feature_level > self._calls.level:
             await self.require_level(group, method.feature_level, method.body.name)
-        if self._calls.level < TYPED_LEVEL and has_typed(arguments):
-            await self.require_level(group, TYPED_LEVEL, method.body.name, " with typed arguments")
+        if self._calls.level < FINISHED_LEVEL and has_typed(arguments):
+            arguments = await self.for_level(group, method.body, arguments)
         try:
             answer = await self.read(group, [method.name, arguments], method.level)
         except QueryFailedError as error:
@@ -345,6 +364,16 @@ class ObjectCaller:
         if len(method.bodies) > 1:
             body = method.bodies.get(version_of(answer), body)
         return open_answer(answer, declared, method.body.name, group.id, body)
+
+    async def for_level(
+        self, group: ObjectGroup, body: Body, arguments: dict[str, Any]
+    ) -> dict[str, Any]:
+        """Return typed arguments in a form that the group's feature level has."""
+        await self.require_level(group, TYPED_LEVEL, body.name, " with typed arguments")
+        with suppress(WireError):  # a stale query must work without a leader, so ask only if needed
+            return body.for_level(arguments, self._calls.level)
+        await self.wait_level(group, FINISHED_LEVEL)
+        return body.for_level(arguments, self._calls.level)
 
     async def read(self, group: ObjectGroup, question: list[Any], level: ReadLevel) -> Outcome:
         """Send a packed query, wait while it raises `NotYet`, and return its outcome."""

@@ -24,7 +24,7 @@ from ._methods import (
     has_typed,
 )
 from ._upgrade import FORCE, check_code_versions
-from .values import TYPED_LEVEL
+from .values import FINISHED_LEVEL, TYPED_LEVEL, is_finished
 
 if TYPE_CHECKING:
     from ._replicated import Replicated
@@ -135,7 +135,8 @@ def _check_command(machine: Replicated, call: Call) -> Method[..., Any]:
 
 def _check_body(machine: Replicated, call: Call, body: Body | None) -> Method[..., Any]:
     if is_typed_call := has_typed(call.arguments):
-        _check_level(machine, TYPED_LEVEL)
+        has_finished = any(map(is_finished, call.arguments.values()))
+        _check_level(machine, FINISHED_LEVEL if has_finished else TYPED_LEVEL)
     if body is None or not body.takes(call.arguments):
         asked = f"{type(machine).__name__}.{call.name}({', '.join(map(str, call.arguments))})"
         version = f" in version {call.version}" if call.version != QUERY_STEP else ""

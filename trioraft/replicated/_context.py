@@ -87,7 +87,7 @@ class CommandContext(ApplyContext):
             check_whole("a group id", group, 0, 2**63 - 1)
         else:
             _check_name("group", group)
-        call = defer(method, args, kwargs)
+        call = defer(method, args, kwargs, self._calls)
         exchange, command = self._exchange()
         return SentMessage(self, exchange.send(command, group, call, self))
 
@@ -103,7 +103,7 @@ class CommandContext(ApplyContext):
         exchange.set_timer(command, name, self.time + delay, deferred)
 
     def _defer_own(self, method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
-        deferred, machine = defer(method, args, kwargs), self._calls._machine
+        deferred, machine = defer(method, args, kwargs, self._calls), self._calls._machine
         name = getattr(method, "_trioraft_method", method).name
         if not isinstance(machine._trioraft_methods.get(name), Command):
             raise TypeError(f"{type(machine).__name__} has no command {name}(): use send()")

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from functools import partial, wraps
 from types import MethodType
 from typing import (
@@ -43,15 +44,21 @@ from .values import (
     ANYTHING,
     ARGUMENT,
     DEPTH_MAX,
+    FINISHED,
+    FINISHED_LEVEL,
     TYPED_LEVEL,
     UNCHANGING,
     Annotations,
     MismatchError,
     check_depth,
+    check_type,
+    is_finished,
     is_typed,
     pack,
+    pack_finished,
     pack_typed,
     unpack,
+    unpack_finished,
     unpack_typed,
     with_advice,
 )
@@ -126,7 +133,7 @@ class Body:
 
     def pack(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
         """Pack arguments by name. Defaults are filled in here, because other nodes may have
-        different ones.
+        different ones. Typed values are packed as finished; see `for_level`.
 
         Raises:
             TypeError: the arguments do not match the signature.
@@ -147,15 +154,37 @@ class Body:
             check(packed[name])
         return packed
 
-    def pack_one(self, name: str, value: Any) -> Any:
-        """Pack and check one argument, as `pack` does."""
+    def pack_one(self, name: str, value: Any, level: int = FINISHED_LEVEL) -> Any:
+        """Pack and check one argument, as `pack` does, for a group at a feature level."""
         try:
             packed = pack(value, self._where[name])
         except WireError as error:
-            packed = self._pack_typed(name, value, error)
+            packed = self._pack_typed(name, value, error, level)
         if name in self.checks:
             self.checks[name](packed)
         return packed
+
+    def for_level(self, arguments: dict[str, Any], level: int) -> dict[str, Any]:
+        """Return packed arguments as a group at a feature level can decode them.
+
+        Raises:
+            WireError: a value has to go through its constructor there, and would not survive that.
+            MismatchError: a value was packed by other code, and does not fit the annotations.
+        """
+        if level >= FINISHED_LEVEL:
+            return arguments
+        repacked = dict(arguments)
+        for name, packed in arguments.items():
+            if is_finished(packed):
+                value = self.unpack_one(name, packed)
+                try:
+                    repacked[name] = self.pack_one(name, value, level)
+                except WireError as error:
+                    raise WireError(
+                        f"{error}. Or upgrade trioraft on all members of the group: below feature"
+                        f" level {FINISHED_LEVEL}, each replica constructs an argument again"
+                    ) from error.__cause__
+        return repacked
 
     def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
         """Return a value for each of `names`, or raise `TypeError`."""
@@ -170,7 +199,9 @@ class Body:
         bound.apply_defaults()
         return tuple(bound.arguments[name] for name in self.names)
 
-    def _pack_typed(self, name: str, value: Any, error: WireError) -> list[Any]:
+    def _pack_typed(
+        self, name: str, value: Any, error: WireError, level: int = FINISHED_LEVEL
+    ) -> list[Any]:
         if self.function.__module__.startswith("trioraft."):
             # The built-in types store plain forms, which their callers convert.
             if self.function.__annotations__.get(name) != "V":
@@ -182,6 +213,11 @@ class Body:
         if converter is ANYTHING:
             raise with_advice(error, "annotate the parameter") from None
         try:
+            if level >= FINISHED_LEVEL:
+                check_type(value, converter, path)
+                # If a derived attribute cannot be packed, the constructor has to set it again.
+                with suppress(WireError):
+                    return [FINISHED, pack_finished(value, converter, path, DEPTH_MAX - 1)]
             converter.to_plain(value, path, depth_max=DEPTH_MAX)  # checks all of it
             return [ARGUMENT, pack_typed(value, converter, path, DEPTH_MAX - 1, is_argument=True)]
         except WireError as misfit:
@@ -205,7 +241,7 @@ class Body:
             if not is_typed(arguments[name]):
                 continue
             try:
-                self._unpack(name, arguments[name], "state")  # runs no validators
+                self.unpack_one(name, arguments[name], "state")  # runs no validators
             except MismatchError as error:
                 raise VersionError(
                     f"{error}, in the code of the contacted node, which may be older or newer."
@@ -223,10 +259,13 @@ class Body:
         """Whether `arguments` were packed for these parameters."""
         return arguments.keys() == self._where.keys()
 
-    def _unpack(self, name: str, packed: Any, purpose: str = "argument") -> Any:
+    def unpack_one(self, name: str, packed: Any, purpose: str = "argument") -> Any:
+        """Reverse `pack_one`. `unpack_typed` describes the purpose and the errors."""
         if not is_typed(packed):
             return unpack(packed)
         converter, path = self.annotations.converter(name), f"{self.name}(): {name}"
+        if is_finished(packed):
+            return unpack_finished(packed[1], converter, path)
         return unpack_typed(packed[1], converter, path, purpose=purpose)
 
     def run(self, machine: Replicated, arguments: dict[str, Any]) -> Any:
@@ -245,13 +284,22 @@ class Body:
             if running and running.context and machine._trioraft.level < TYPED_LEVEL:
                 raise
         if len(values) != len(self.names):  # outside `except`, for a clean traceback
-            values = [self._unpack(name, arguments[name]) for name in self.names]
+            values = self._unpack_typed(machine, arguments)
         if self._is_plain:
             return self.function(machine, *values)
         bound = inspect.BoundArguments(
             self._signature, dict(zip(self._signature.parameters, [machine, *values], strict=True))
         )
         return self.function(*bound.args, **bound.kwargs)
+
+    def _unpack_typed(self, machine: Replicated, arguments: dict[str, Any]) -> list[Any]:
+        running = machine._trioraft.running
+        is_early = running and running.context and machine._trioraft.level < FINISHED_LEVEL
+        # Below its level, a finished value must fail as it does on replicas that do not know it.
+        return [
+            unpack(packed) if is_early and is_finished(packed) else self.unpack_one(name, packed)
+            for name, packed in zip(self.names, map(arguments.get, self.names), strict=True)
+        ]
 
 
 class Blocking:

@@ -5,8 +5,9 @@ know would stop every replica.
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
-from ..._errors import BusyError, VersionError
+from ..._errors import BusyError, VersionError, WireError
 from ...replicated import Call, CallCodec, Command, calls_of, check_step, has_typed
 from ...replicated.exchange import MessageFailure, resolve
 from ._replica import Replica
@@ -47,9 +48,9 @@ class Checker:
             return call
         method, calls = self._machine._trioraft_methods.get(call.name), calls_of(self._machine)
         try:
-            if isinstance(method, Command) and has_typed(call.arguments):
-                await calls.caller.admit(calls.check(call.name), call, method.body.name)
-        except VersionError as error:
+            if isinstance(method, Command) and _takes_typed(method, call):
+                call = await calls.caller.admit(calls.check(call.name), call, method)
+        except (VersionError, WireError) as error:
             return MessageFailure.of(error)
         try:
             encoded = CallCodec().encode(call)
@@ -57,6 +58,12 @@ class Checker:
         except Exception as error:  # noqa: BLE001  # unpacking an argument runs code of the user
             return MessageFailure.of(error)
         return encoded
+
+
+def _takes_typed(method: Command[..., Any], call: Call) -> bool:
+    """Whether a call has typed arguments, for a body that this code has."""
+    body = method.bodies.get(call.version)
+    return body is not None and body.takes(call.arguments) and has_typed(call.arguments)
 
 
 def _is_not_in_use(failure: MessageFailure) -> bool:

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import functools
 import inspect
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from ..._errors import (
     CommandFailedError,
@@ -26,13 +27,16 @@ from ...wire import decode_value, encode_value
 from .._checking import BYTES_MAX
 from .._methods import Body, Call, Command, Query
 from .._results import is_refusal, is_unknown, open_answer
-from ..values import is_typed, without_defaults
+from ..values import FINISHED_LEVEL, is_typed, without_defaults
 
 if TYPE_CHECKING:
+    from .._calls import Calls
     from .._replicated import Replicated
 
 KIB: Final = 1024
 _TEXT_MAX: Final = 1000
+
+_PackOne: TypeAlias = Callable[[Body, str, Any], Any]
 
 _signature: Final = functools.lru_cache(maxsize=1024)(inspect.signature)
 
@@ -77,8 +81,13 @@ def failure_in(answer: bytes) -> MessageFailure | None:
     return None
 
 
-def defer(method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+def defer(
+    method: Any, args: tuple[Any, ...], kwargs: dict[str, Any], sender: Calls | None = None
+) -> bytes:
     """Encode a call of a command as ``[name, positional arguments, keyword arguments]``.
+
+    Args:
+        sender: the object whose command is running. Only its replicated state has an effect.
 
     Raises:
         TypeError: `method` is not a command, or the arguments do not match its signature.
@@ -93,7 +102,9 @@ def defer(method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
     if method.is_operation:
         raise ConfigError(f"{method.body.name}() is for operators, and must be called directly")
     args, kwargs, _ = method.convert(machine, args, kwargs)
-    call = encode_value([method.name, *_pack(method, args, kwargs)])
+    level = FINISHED_LEVEL if sender is None else sender.level
+    pack_one = functools.partial(Body.pack_one, level=level)
+    call = encode_value([method.name, *_pack(method, args, kwargs, pack_one)])
     if len(call) > BYTES_MAX:
         raise EntryTooLargeError(
             f"this call of {method.body.name}() has {len(call)} bytes, and the limit is"
@@ -112,22 +123,22 @@ def _describe(method: object) -> str:
 
 
 def _pack(
-    method: Command[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    method: Command[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], pack_one: _PackOne
 ) -> tuple[list[Any], dict[str, Any]]:
     """Pack arguments for any version of a command, so that a newer one with other parameters does
     not make an unchanged sender fail on the replicas that have it.
     """
     try:
-        return _pack_for(method.body, args, kwargs)
+        return _pack_for(method.body, args, kwargs, pack_one)
     except (TypeError, WireError):
         for number in sorted(method.bodies, reverse=True)[1:]:
             with suppress(TypeError, WireError):
-                return _pack_for(method.bodies[number], args, kwargs)
+                return _pack_for(method.bodies[number], args, kwargs, pack_one)
         raise
 
 
 def _pack_for(
-    body: Body, args: tuple[Any, ...], kwargs: dict[str, Any]
+    body: Body, args: tuple[Any, ...], kwargs: dict[str, Any], pack_one: _PackOne
 ) -> tuple[list[Any], dict[str, Any]]:
     body.check(args, kwargs)
     signature = _signature(body.function)
@@ -135,9 +146,9 @@ def _pack_for(
     positional, named = [], {}
     for name, value in given:
         if name in kwargs or _is_variadic(signature.parameters[name]):
-            named[name] = body.pack_one(name, value)
+            named[name] = pack_one(body, name, value)
         else:
-            positional.append(body.pack_one(name, value))
+            positional.append(pack_one(body, name, value))
     return positional, named
 
 

@@ -7,6 +7,7 @@ Modules:
 
 - `_values`: serializable values and `SortedDict`.
 - `_typed`, `_instances` and `_annotated`: packing of all other values, by their annotations.
+- `_finished`: packing of values whose validators must not run again.
 - `_conversion`: reads annotations, and converts between values and their plain form.
 - `_freezing`: point-in-time copies of the state.
 - `_columns`: fast paths for the items of a large attribute.
@@ -37,6 +38,11 @@ from ._conversion import (
     converter_for as converter_for,
     register_type as register_type,
 )
+from ._finished import (
+    check_type as check_type,
+    pack_finished as pack_finished,
+    unpack_finished as unpack_finished,
+)
 from ._freezing import freeze_attributes as freeze_attributes
 from ._limits import (
     DEPTH_MAX as DEPTH_MAX,
@@ -45,10 +51,13 @@ from ._limits import (
 )
 from ._typed import (
     ARGUMENT as ARGUMENT,
+    FINISHED as FINISHED,
+    FINISHED_LEVEL as FINISHED_LEVEL,
     PAIRS as PAIRS,
     TYPED_LEVEL as TYPED_LEVEL,
     MismatchError as MismatchError,
     Packer as Packer,
+    is_finished as is_finished,
     is_typed as is_typed,
     member_name as member_name,
     names_used as names_used,

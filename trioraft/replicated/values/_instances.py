@@ -1,19 +1,22 @@
 """Takes records apart, and puts them together without running any of their code.
 
-A *record* is an instance of a dataclass, an attrs class, a pydantic model or a named tuple. State
-and results are rebuilt this way, because a validator could reject or alter what a command has
+A *record* is an instance of a dataclass, an attrs class, a pydantic model or a named tuple. State,
+results and finished values are rebuilt this way, because a validator could reject or alter what is
 stored, and a restored replica would then differ from the others.
 """
 
 from __future__ import annotations
 
+import inspect
+from functools import lru_cache
 from typing import Any, Final
 
 from ._conversion import Instance, Model, Struct
 from ._conversion._pydantic import UNSET
-from ._conversion._records import MISSING, Attrs
+from ._conversion._records import MISSING, Attrs, is_same
 
 _EXTRA: Final = "$extra"
+_BUILT_IN: Final = ("builtins", "collections", "_collections")
 _CACHED_HASH: Final = "_attrs_cached_hash"
 
 
@@ -59,8 +62,8 @@ def construct(record: Instance, fields: dict[str, Any], details: dict[str, Any])
 def rebuild(record: Instance, fields: dict[str, Any], details: dict[str, Any]) -> Any:
     """Make a record with exactly these fields and details."""
     kind = record.kind
-    if isinstance(record, Struct):  # a C type, which only its constructor can make
-        return record.construct(fields)
+    if isinstance(record, Struct):
+        return _rebuild_struct(kind, fields, details)
     if issubclass(kind, tuple):
         value, attributes = tuple.__new__(kind, [fields[name] for name in record.fields]), details
     elif isinstance(record, Model):
@@ -69,9 +72,63 @@ def rebuild(record: Instance, fields: dict[str, Any], details: dict[str, Any]) -
         value, attributes = object.__new__(kind), fields | details
     if isinstance(record, Attrs) and _caches_hash(kind):
         attributes[_CACHED_HASH] = None
+    properties = _properties(record) if details else ()
     for name, item in attributes.items():
-        object.__setattr__(value, name, item)
+        if name not in properties:
+            object.__setattr__(value, name, item)
+    for name in properties:
+        # A setter is a validator too. Usually the details have restored what it stores.
+        if name in fields and not _has(value, name, fields[name]):
+            for each, item in {name: fields[name], **details}.items():
+                object.__setattr__(value, each, item)
     return value
+
+
+def _has(value: Any, name: str, item: Any) -> bool:
+    try:
+        return is_same(getattr(value, name), item)
+    except (AttributeError, LookupError, TypeError, ValueError):  # the getter lacks its storage
+        return False
+
+
+@lru_cache(maxsize=1024)
+def _properties(record: Instance) -> tuple[str, ...]:
+    """Return the fields that a property or a custom descriptor stores."""
+    kinds = {name: type(inspect.getattr_static(record.kind, name, None)) for name in record.fields}
+    return tuple(
+        name
+        for name, kind in kinds.items()
+        if kind is property or (hasattr(kind, "__set__") and kind.__module__ not in _BUILT_IN)
+    )
+
+
+def _rebuild_struct(kind: Any, fields: dict[str, Any], details: dict[str, Any]) -> Any:
+    """A struct is a C type that only its constructor can make. That always calls `__post_init__`,
+    so construct a subclass in which it does nothing, and then change the class.
+    """
+    if hasattr(kind, "__post_init__"):
+        value = _inert_subclass(kind)(**fields)
+        vars(object)["__class__"].__set__(value, kind)
+    else:
+        value = kind(**fields)
+    if details and kind.__dictoffset__:
+        vars(value).update(details)
+    return value
+
+
+class _Inert:
+    __slots__ = ()
+
+    def __init_subclass__(cls) -> None:
+        """Keep the subclass out of any registry that the user's class maintains."""
+
+    def __post_init__(self) -> None:
+        """Replace the user's."""
+
+
+@lru_cache(maxsize=1024)
+def _inert_subclass(kind: Any) -> Any:
+    return type(kind)(f"_Inert{kind.__name__}", (_Inert, kind), {})
 
 
 def _model_attributes(
@@ -79,16 +136,24 @@ def _model_attributes(
 ) -> dict[str, Any]:
     kind, extra = record.kind, details.get(_EXTRA, {})
     private = {
-        name: details[name] if name in details else info.get_default()
+        name: details[name] if name in details else (info.default_factory or info.get_default)()
         for name, info in kind.__private_attributes__.items()
-        if name in details or type(info.default).__name__ != "PydanticUndefinedType"
+        if name in details
+        or info.default_factory is not None
+        or type(info.default).__name__ != "PydanticUndefinedType"
     }
-    return {
-        "__dict__": {name: fields[name] for name in record.fields},
+    undeclared = {
+        name: item for name, item in details.items() if name not in private and name[:1] != "$"
+    }
+    attributes = {
+        "__dict__": {name: fields[name] for name in record.fields} | undeclared,
         "__pydantic_fields_set__": {*fields, *extra}.difference(details.get(UNSET, ())),
         "__pydantic_extra__": extra if kind.model_config.get("extra") == "allow" else None,
         "__pydantic_private__": private if kind.__private_attributes__ else None,
     }
+    if kind.__pydantic_root_model__:  # it has class attributes in place of the last two slots
+        return {name: item for name, item in attributes.items() if item is not None}
+    return attributes
 
 
 def _caches_hash(kind: type) -> bool:

@@ -38,13 +38,21 @@ from ._values import LIST, SORTED, TUPLE, SortedDict, is_scalar, pack, unpack
 TYPED_LEVEL: Final = 2
 """The feature level that introduced typed values."""
 
+FINISHED_LEVEL: Final = 5
+"""The feature level that introduced finished values; see `_finished`."""
+
 ARGUMENT: Final = 3
-"""Tags a whole argument that has typed parts, ``[3, packed]``, so that others cost nothing more."""
+"""Tags a whole argument that has typed parts, ``[3, packed]``, so that others cost nothing more.
+Its records go through their constructors on every replica.
+"""
 RECORD: Final = 4
 LEAF: Final = 5
 ITEMS: Final = 6
 PAIRS: Final = 7
+FINISHED: Final = 8
+"""Like `ARGUMENT`, for a finished value."""
 
+_WHOLE: Final = (ARGUMENT, FINISHED)
 _CHOSEN: Final = "|"
 _ITEMS: Final[dict[str, Any]] = {kind.__name__: kind for kind in (set, frozenset, deque)}
 _PAIRS: Final[dict[str, Any]] = {kind.__name__: kind for kind in (dict, OrderedDict, Counter)}
@@ -54,13 +62,18 @@ class MismatchError(VersionError):
     """A stored value does not fit the annotations in this process."""
 
 
-class _UnknownError(MisfitError):
+class UnknownError(MisfitError):
     """A `MismatchError` whose path is still being collected."""
 
 
 def is_typed(argument: Any) -> bool:
     """Whether a packed argument has typed parts."""
-    return type(argument) is list and len(argument) == 2 and argument[0] == ARGUMENT
+    return type(argument) is list and len(argument) == 2 and argument[0] in _WHOLE
+
+
+def is_finished(argument: Any) -> bool:
+    """Whether a packed argument has typed parts, and needs no constructors."""
+    return type(argument) is list and len(argument) == 2 and argument[0] == FINISHED
 
 
 # --- packing --------------------------------------------------------------------------------------
@@ -157,7 +170,9 @@ class Packer:
                 misfit.steps.append(f"[{show(to_plain_form(packed))}]")
                 raise
 
-    def _record(self, value: Any, record: Instance, place: Place, depth: int) -> list[Any]:
+    def _record(
+        self, value: Any, record: Instance, place: Place, depth: int, *, is_chosen: bool = False
+    ) -> list[Any]:
         if depth >= self._depth_max:
             raise MisfitError(f"nested more than {self._depth_max} deep, or contains itself")
         fields, defaults, name = {}, [], ""
@@ -169,21 +184,27 @@ class Packer:
                     defaults.append(name)
             if self._is_digest:
                 return [RECORD, {name: fields[name] for name in sorted(fields.keys() - defaults)}]
-            details = read_details(record, value, is_argument=self._is_argument)
-            for name, item in details.items():
-                details[name] = self._pack(item, _place_of_detail(record, name), depth + 1)
+            details: dict[str, Any] = {}
+            for name, item in read_details(record, value, is_argument=self._is_argument).items():
+                self._add_detail(details, record, name, item, depth + 1)
         except MisfitError as misfit:
             misfit.steps.append(f".{name}")
             raise
         if len(place.records) > 1 and [each.tag for each in place.records].count(record.tag) > 1:
             raise MisfitError(f"two members of the union are named {record.tag}: rename one")
-        label = record.tag if len(place.records) == 1 else _CHOSEN + record.tag
+        label = _CHOSEN + record.tag if is_chosen or len(place.records) > 1 else record.tag
         if details:
             return [RECORD, label, fields, defaults, details]
         return [RECORD, label, fields, defaults] if defaults else [RECORD, label, fields]
 
+    def _add_detail(
+        self, details: dict[str, Any], record: Instance, name: str, item: Any, depth: int
+    ) -> None:
+        details[name] = self._pack(item, _place_of_detail(record, name), depth)
+
     def _is_default(self, packed: Any, field: Field) -> bool:
-        default, text = _packed_default(field, self._is_argument, self._is_digest)
+        kind: Any = type(self)
+        default, text = _packed_default(field, kind, self._is_argument, self._is_digest)
         # NB: the text tells 1 from True and 1.0. A NaN is never a default.
         return bool(packed == default) and repr(packed) == text
 
@@ -215,17 +236,18 @@ def _label(leaf: Converter, value: Any) -> str:
 
 
 def _place_of_detail(record: Instance, name: str) -> Place:
-    return place_of(ANYTHING if name.startswith("$") else _detail_converter(record, name))
+    return place_of(ANYTHING if name.startswith("$") else detail_converter(record, name))
 
 
 @lru_cache(maxsize=1024)
-def _detail_converter(record: Instance, name: str) -> Converter:
+def detail_converter(record: Instance, name: str) -> Converter:
+    """Return the converter for an attribute of a record that is not a field."""
     return record.hints.converter(name)
 
 
 @lru_cache(maxsize=4096)
-def _packed_default(field: Field, is_argument: bool, is_digest: bool) -> tuple[Any, str]:
-    packer = Packer(STORED_DEPTH_MAX, is_argument=is_argument, is_digest=is_digest)
+def _packed_default(field: Field, kind: Any, is_argument: bool, is_digest: bool) -> tuple[Any, str]:
+    packer = kind(STORED_DEPTH_MAX, is_argument=is_argument, is_digest=is_digest)
     try:
         packed = packer.pack_at(field.default and field.default(), place_of(field.converter), "")
     except WireError:  # such as a sentinel, which no stored value can be
@@ -248,19 +270,26 @@ def unpack_typed(packed: Any, converter: Converter, path: str, *, purpose: str =
         WireError: the input is malformed.
         Exception: whatever a validator raises.
     """
-    try:
-        return _Unpacker(purpose).unpack(packed, place_of(converter))
-    except MisfitError as misfit:
-        if isinstance(misfit, _UnknownError):
-            raise MismatchError(str(misfit.at(path))) from None
-        raise misfit.at(path) from misfit.__cause__
+    return Unpacker(purpose).unpack_at(packed, place_of(converter), path)
 
 
-class _Unpacker:
+class Unpacker:
+    """Unpacks values for one purpose."""
+
     def __init__(self, purpose: str) -> None:
         self._purpose = purpose
 
+    def unpack_at(self, packed: Any, place: Place, path: str) -> Any:
+        """Like `unpack_typed`."""
+        try:
+            return self.unpack(packed, place)
+        except MisfitError as misfit:
+            if isinstance(misfit, UnknownError):
+                raise MismatchError(str(misfit.at(path))) from None
+            raise misfit.at(path) from misfit.__cause__
+
     def unpack(self, packed: Any, place: Place) -> Any:
+        """Unpack a part of a value. Raises `MisfitError`."""
         if type(packed) is dict:
             return {key: self.unpack(item, place.value(key)) for key, item in packed.items()}
         if type(packed) is not list:
@@ -275,7 +304,7 @@ class _Unpacker:
             case [str(label), plain] if tag == LEAF:
                 return self._leaf(label, unpack(plain), place)
             case [str(label), dict(fields), *rest] if tag == RECORD and _is_tail(rest):
-                return self._record(_choose(label, place), fields, *rest)
+                return self._record(self._choose(label, place), fields, *rest)
             case [str(name), *items] if tag == ITEMS and name in _ITEMS:
                 return _ITEMS[name](self._items(items, place))
             case [str(name), *items] if tag == PAIRS and name in _PAIRS:
@@ -300,26 +329,40 @@ class _Unpacker:
     def _record(
         self, record: Instance, packed: dict[Any, Any], defaults: Any = (), details: Any = ()
     ) -> Any:
-        known, fields, others = record.fields, {}, {}
+        known, fields, others = record.fields, {}, dict[str, Any]()
         name = ""
         try:
             for name, item in packed.items():
                 if name in known:
                     fields[name] = self._field(item, known[name])
                 elif name not in defaults and self._purpose != "result":
-                    raise _UnknownError(f"{record.name} has no such field")
+                    raise UnknownError(f"{record.name} has no such field")
             for name, field in known.items():
                 if name not in fields and field.default is not None:
                     fields[name] = field.default()
                 elif name not in fields and not field.is_optional:
-                    raise _UnknownError(f"missing, and {record.name} gives it no constant default")
+                    raise UnknownError(f"missing, and {record.name} gives it no constant default")
             for name in details:
-                others[name] = self.unpack(details[name], _place_of_detail(record, name))
+                self._add_detail(others, record, name, details[name])
         except MisfitError as misfit:
             misfit.steps.append(f".{name}")
             raise
         note_missing(record, others, known.keys() - packed.keys())
         return (construct if self._purpose == "argument" else rebuild)(record, fields, others)
+
+    def _add_detail(
+        self, details: dict[str, Any], record: Instance, name: str, packed: Any
+    ) -> None:
+        details[name] = self.unpack(packed, _place_of_detail(record, name))
+
+    def _choose(self, label: str, place: Place) -> Instance:
+        name = label.removeprefix(_CHOSEN)
+        if len(place.records) == 1 and name == label:
+            return place.records[0]
+        for record in place.records:
+            if record.tag == name:
+                return record
+        raise UnknownError(f"the annotation does not have the class {show(name)}")
 
     def _field(self, packed: Any, field: Field) -> Any:
         if field.converter.name == "ImportString":  # its validator imports what the sender names
@@ -338,27 +381,17 @@ class _Unpacker:
             except MisfitError as misfit:
                 if misfit.__cause__ is not None and not misfit.is_local:
                     raise  # the user's code has rejected it
-                error = _UnknownError(misfit.text, *misfit.steps)
+                error = UnknownError(misfit.text, *misfit.steps)
             else:
                 if is_alone or _label(leaf, value) == name:
                     return value
-        raise error or _UnknownError(f"the annotation does not have {show(name)}")
+        raise error or UnknownError(f"the annotation does not have {show(name)}")
 
 
 def _is_tail(rest: list[Any]) -> bool:
     """Whether these are the optional elements of a packed record."""
     is_shaped = [*map(type, rest)] in ([], [list], [list, dict])
     return is_shaped and all(type(name) is str for part in rest for name in part)
-
-
-def _choose(label: str, place: Place) -> Instance:
-    name = label.removeprefix(_CHOSEN)
-    if len(place.records) == 1 and name == label:
-        return place.records[0]
-    for record in place.records:
-        if record.tag == name:
-            return record
-    raise _UnknownError(f"the annotation does not have the class {show(name)}")
 
 
 # --- without a class ------------------------------------------------------------------------------
@@ -376,7 +409,7 @@ def to_plain_form(packed: Any) -> Any:
         return packed
     tag = packed[0] if packed else None
     match packed[1:]:
-        case [inner] if tag == ARGUMENT:
+        case [inner] if tag in _WHOLE:
             return to_plain_form(inner)
         case items if tag in (LIST, TUPLE):
             return (list if tag == LIST else tuple)(map(to_plain_form, items))
@@ -406,7 +439,7 @@ def names_used(packed: Any) -> Iterator[tuple[str, str]]:
         _, label, fields, *rest = packed
         changed = {name: item for name, item in fields.items() if not rest or name not in rest[0]}
         yield from ((label.removeprefix(_CHOSEN), name) for name in changed)
-        inner = changed.values()
+        inner = [*changed.values(), *rest[1:]]
     elif type(packed) is list:
         inner = packed
     for item in inner:
