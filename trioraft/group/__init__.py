@@ -77,6 +77,7 @@ from .snapshots._restoring import (
     PrefixedView as PrefixedView,
     defines as defines,
     refuse_generator as refuse_generator,
+    run_in_thread as run_in_thread,
 )
 from .snapshots._taking import judge as judge
 

@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Iterable
 from functools import partial
 from time import perf_counter
@@ -58,6 +59,23 @@ class Database(Protocol):
     ) -> tuple[Any, Index]:
         """Like `query_stored`, and passes `on_leave` a function that interrupts the query."""
 
+    def _trioraft_interrupt(self) -> None:
+        """Interrupt the running command, and store nothing more. Called on the event loop."""
+
+
+class QueryThreads:
+    """The threads that a node provides for `query_stored`. Commands never need them.
+
+    A state machine's first thread and its further ones have separate limits, so that a few state
+    machines with many slow queries cannot delay the queries of the others.
+    """
+
+    def __init__(self, count: float) -> None:
+        self.first: Final = trio.CapacityLimiter(count)
+        self.further: Final = trio.CapacityLimiter(count)
+        self.unlimited: Final = trio.CapacityLimiter(math.inf)
+        """Replaces Trio's default limiter for a thread that holds one of the other two."""
+
 
 class LocalQuestion(list[Any]):
     """A replicated object's query whose result stays in this process, so it need not be encoded."""
@@ -103,6 +121,12 @@ class QueryRunner:
                 self.questions = Questions(is_patient=self._applier.is_patient)
             self.questions.add(question)
             self._applier.wake()
+
+    def close(self, error: Exception) -> None:
+        """Fail all queries with `error`, and interrupt the statements of a database."""
+        self.questions.fail(error)
+        if self.database is not None:
+            self.database._trioraft_interrupt()
 
     def may_answer(self, index: Index) -> bool:
         """Whether `index` is applied and `answer` may be called right now."""

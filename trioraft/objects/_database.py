@@ -9,11 +9,13 @@ others, each with its own connection. The SQLite layer is in `_sqlite`.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import re
 import secrets
 import sqlite3
 import tempfile
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, Final, cast
@@ -33,6 +35,7 @@ from .._errors import (
 from .._machine import ApplyContext, Digest
 from .._paths import absolute_path
 from .._types import GroupId, Index
+from ..group import run_in_thread
 from ..replicated import (
     LIBRARY_PREFIX,
     TRIAL,
@@ -67,6 +70,11 @@ _MARKS: Final = (
     f"{LIBRARY_PREFIX}_trioraft_".encode(),
 )
 """The entry of each such command contains one of these. A false positive only costs a commit."""
+
+_SCRIPT_SECONDS: Final = 10.0
+"""How long the first script of a new replica may run on the event loop, where nothing could
+interrupt it. It runs there only if the node stopped before the replica got its first entry.
+"""
 
 _PIECE_BYTES: Final = 512 << 10
 """The size of an import chunk, unless the group's entry size limit is smaller."""
@@ -385,6 +393,9 @@ class ReplicatedDatabase(Replicated, is_base=True):
             or _MARKS[1] in payload
         )
 
+    def _trioraft_interrupt(self) -> None:
+        self._trioraft_database.interrupter.set()
+
     def _trioraft_is_local(self, error: BaseException) -> bool:
         database = self._trioraft_database
         if isinstance(error, StorageError) and Path(error.path).is_relative_to(database.directory):
@@ -510,9 +521,20 @@ class ReplicatedDatabase(Replicated, is_base=True):
 
     # --- the state --------------------------------------------------------------------------------
 
+    async def _trioraft_open(self) -> None:
+        """Open the database in a thread.
+
+        *Cancellation:* interrupts the first script, and waits for the thread.
+        """
+        async with trio.to_thread.current_default_thread_limiter():
+            await run_in_thread(self.stored_index, patience=math.inf, stop=self._trioraft_interrupt)
+
     def stored_index(self) -> Index:
         """:meta private:"""
-        _open(self)
+        if self._trioraft_database.discards_old_files and trio.lowlevel.in_trio_run():
+            _open_on_loop(self)
+        else:
+            _open(self)
         version = self._trioraft_database.version
         if version > self._trioraft_newest:
             raise VersionError(
@@ -570,6 +592,22 @@ def _open(machine: ReplicatedDatabase) -> None:
     # A subclass may set `schema` on the instance, after the `__init__` of its base.
     machine._trioraft_database.script = machine.schema.get(1, "")
     machine._trioraft_database.open(machine._trioraft.level)
+
+
+def _open_on_loop(machine: ReplicatedDatabase) -> None:
+    interrupter = machine._trioraft_database.interrupter
+    interrupter.deadline = time.monotonic() + _SCRIPT_SECONDS
+    try:
+        _open(machine)
+    except sqlite3.OperationalError as error:
+        if not interrupter.is_set:
+            raise
+        raise ConfigError(
+            f"schema[1] of {type(machine).__name__} did not end within {_SCRIPT_SECONDS:g} s while"
+            " the group was reopened: correct the script, or delete the group and create it again"
+        ) from error
+    finally:
+        interrupter.deadline = math.inf
 
 
 def _begin(machine: ReplicatedDatabase, command: Call, context: ApplyContext) -> None:

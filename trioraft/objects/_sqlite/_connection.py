@@ -11,6 +11,7 @@ import functools
 import gc
 import sqlite3
 import sys
+import threading
 import weakref
 from collections.abc import Callable, Iterator
 from itertools import islice
@@ -19,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
 from ._files import Locks
+from ._interrupt import Interrupter
 from ._schema import PREFIX
 
 BUSY_SECONDS: Final = 5.0
@@ -90,6 +92,8 @@ class Cursor(sqlite3.Cursor):
         rules = self.connection.rules or _NO_RULES
         self._trioraft_bytes, self._trioraft_kept = 0, None
         try:
+            if (interrupter := self.connection.interrupter) is not None:
+                interrupter.check()
             if isinstance(sql, str):
                 rules.before(sql)
             start(self, sql, parameters)
@@ -232,8 +236,10 @@ class Connection(sqlite3.Connection):
     """None while the library is using the connection."""
 
     locks: Locks | None = None
+    interrupter: Interrupter | None = None
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
+        self._closing = threading.Lock()
         super().__init__(*arguments, **options)
         self._opened = list[weakref.ref[Any]]()
         self._factories: tuple[Any, Any] = (None, str)
@@ -253,6 +259,16 @@ class Connection(sqlite3.Connection):
             super().close()
         except sqlite3.Error:
             pass  # it was never opened
+
+    def interrupt_if_open(self) -> None:
+        """Interrupt the running statement, from any thread."""
+        # Python releases the GIL while SQLite frees the connection, and still counts it as open.
+        if self._closing.acquire(blocking=False):
+            try:
+                with contextlib.suppress(sqlite3.ProgrammingError):
+                    sqlite3.Connection.interrupt(self)
+            finally:
+                self._closing.release()
 
     def run(self, sql: str, parameters: Any = ()) -> sqlite3.Cursor:
         """Execute a statement of the library."""
@@ -317,11 +333,15 @@ class Connection(sqlite3.Connection):
 
     # --- what bodies call -------------------------------------------------------------------------
 
-    close: Any = _for_the_library("close")
+    _close: Any = _for_the_library("close")
     commit: Any = _for_the_library("commit")
     rollback: Any = _for_the_library("rollback")
     executescript: Any = _for_the_library("executescript")
     __enter__: Any = _for_the_library("__enter__", "`with self.db`")
+
+    def close(self) -> None:
+        with self._closing:
+            self._close()
 
     def cursor(self, factory: Any = Cursor) -> Any:
         cursor = super().cursor(factory if factory is Cursor else _with_rules(factory))

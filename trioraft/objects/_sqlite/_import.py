@@ -139,7 +139,7 @@ def finish(database: Database, token: str, size: int, *, replace: bool) -> None:
     _check_target(database, replace=replace)
     part = database.write_part(_pieces(database, size))
     try:
-        with contextlib.closing(connect(part)) as new:
+        with contextlib.closing(database.interrupter.watch(connect(part))) as new:
             _adopt(database, new)
     except BaseException as error:  # noqa: ASYNC103  # runs in a thread, not in a task
         _files.create(part).unlink()

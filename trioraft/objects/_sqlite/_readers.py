@@ -10,11 +10,7 @@ from typing import Any, Final
 from ..._types import Index
 from ._connection import Connection, Options, Rules
 from ._guard import READING_PRAGMAS
-
-_CHECK_STEPS: Final = 1_000_000
-"""SQLite loses an interrupt that arrives just before a statement starts, so statements also poll
-after this many instructions. The interval is long because each poll needs the GIL.
-"""
+from ._interrupt import Interrupter
 
 _NOT_IN_QUERIES: Final = frozenset(
     {"query_only", "journal_mode", "locking_mode", "hard_heap_limit", "temp_store_directory"}
@@ -44,11 +40,11 @@ class Reader(Rules):
         """The application version of the state that the current query sees."""
         self.is_spent = False
         """A query changed the connection or was interrupted, so it must not be reused."""
-        self._is_interrupted = False
+        self._interrupter = Interrupter()
         self.result_bytes_max = options.result_bytes_max
         db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, min(options.result_bytes_max, 2**31 - 1))
         db.set_authorizer(self._authorize)
-        db.set_progress_handler(lambda: self._is_interrupted, _CHECK_STEPS)
+        self._interrupter.watch(db)
 
     @contextlib.contextmanager
     def lent(self, on_leave: Callable[[Callable[[], None] | None], None]) -> Iterator[Index]:
@@ -60,7 +56,7 @@ class Reader(Rules):
         db = self.db
         try:
             shown, self.version = begin_reading(db)
-            on_leave(self._interrupt)
+            on_leave(self._interrupter.set)
             db.lend(self)
             yield shown
             if not db.in_transaction:
@@ -69,21 +65,13 @@ class Reader(Rules):
                 )
         finally:
             on_leave(None)
-            self.is_spent |= self._is_interrupted
+            self.is_spent |= self._interrupter.is_set
             db.take_back()
             db.failures.clear()
             if self.is_spent:
                 db.close()
             else:
                 db.rollback()
-
-    def _interrupt(self) -> None:
-        self._is_interrupted = True
-        sqlite3.Connection.interrupt(self.db)
-
-    def before(self, sql: str) -> None:
-        if self._is_interrupted:
-            raise sqlite3.OperationalError("interrupted")
 
     def reconfigure(self, method: str) -> None:
         self.is_spent = True

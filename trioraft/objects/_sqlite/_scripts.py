@@ -18,6 +18,7 @@ from ..._errors import ConfigError
 from . import _codes, _in_memory, _level0
 from ._connection import Connection, Options, Rules, connect
 from ._guard import REJECTED, TEMPORARY, Guard, set_up
+from ._interrupt import Interrupter
 from ._schema import Schema, is_reserved, keyword, quote, split, tokens, words
 
 LIBRARY_TABLES: Final = (
@@ -118,18 +119,18 @@ class _FirstGuard(Guard):
         return None if is_harmless else super().judge(action, first, second, schema)
 
 
-def check_first(script: str, options: Options) -> None:
+def check_first(script: str, options: Options, interrupter: Interrupter) -> None:
     """Validate ``schema[1]``.
 
     Raises:
         ConfigError: it fails, or is not deterministic.
     """
     try:
-        _check_first(connect(None), script, options, is_in_memory=False)
+        _check_first(interrupter.watch(connect(None)), script, options, is_in_memory=False)
     except sqlite3.OperationalError as error:
         if _codes.code_of(error) == sqlite3.SQLITE_FULL and "autoincrement" in words(script):
             db = connect(Path("/first"), *_in_memory.PRAGMAS, mode="memory")
-            _check_first(db, script, options, is_in_memory=True)
+            _check_first(interrupter.watch(db), script, options, is_in_memory=True)
         raise
 
 
@@ -185,6 +186,8 @@ def build(db: Connection, script: list[str], options: Options) -> None:
 def is_as_built(db: Connection, script: list[str], options: Options) -> bool:
     """Whether a database has exactly the schema and rows that a first script makes."""
     with contextlib.closing(connect(None)) as fresh, db.unlimited():
+        if db.interrupter is not None:
+            db.interrupter.watch(fresh)
         try:
             build(fresh, script, options)
         except ConfigError:

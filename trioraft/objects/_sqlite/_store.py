@@ -26,6 +26,7 @@ from ..._types import Index
 from . import _codes, _files, _in_memory, _level0, _quota, _scripts
 from ._connection import Connection, Options, connect
 from ._guard import ROLLED_BACK, Guard, set_up
+from ._interrupt import Interrupter
 from ._levels import behavior_at
 from ._readers import Reader
 from ._schema import PREFIX
@@ -71,6 +72,8 @@ class Database:
         self.usage: tuple[int, int] | None = None
         """The stored logical bytes and the quota; None if there is no quota."""
         self.warning = ""
+        self.interrupter: Final = Interrupter()
+        """Set when the replica stops. Nothing is stored from then on."""
         self.guard: Guard
         """Set by `open`."""
         self._level = -1  # of `guard`
@@ -122,7 +125,7 @@ class Database:
             _files.remove_leftovers(self.directory, self.number)
             if not self.number:
                 if not self.has_history:
-                    _scripts.check_first(self.script, self.options)
+                    _scripts.check_first(self.script, self.options, self.interrupter)
                 self._name(self._build(_level0.statements(self.script)))
             self._connect(level)
 
@@ -147,7 +150,7 @@ class Database:
     def _build(self, statements: list[str]) -> Path:
         # A connection that is closed late would remove the journal of the next file of this name.
         with contextlib.closing(connect(part := self.new_part())) as db:
-            _scripts.build(db, statements, self.options)
+            _scripts.build(self.interrupter.watch(db), statements, self.options)
         return part
 
     def _connect(self, level: int) -> None:
@@ -164,11 +167,12 @@ class Database:
         )
         self.applied = db.value("SELECT applied FROM trioraft_state")
         db.locks = _files.Locks(self.path)
+        self.interrupter.watch(db)
         set_up(db, self.options)
         guard = behavior_at(level).guard(db, self.options)
         if is_in_memory:
             guard.is_in_memory = True
-            db.set_progress_handler(self._exceeds_ceiling, _in_memory.STEPS_PER_CHECK)
+            db.set_progress_handler(self._must_abort, _in_memory.STEPS_PER_CHECK)
         self.usage = _quota.usage(db)
         self._lacks_statement = _scripts.lost_a_statement(self.script) and not _quota.read_setting(
             db, "whole script"
@@ -220,8 +224,9 @@ class Database:
         db, part = self.writer, None
         if _scripts.is_as_built(db, _level0.statements(self.script), self.options):
             with contextlib.suppress(ConfigError):
-                _scripts.check_first(self.script, self.options)
+                _scripts.check_first(self.script, self.options, self.interrupter)
                 part = self._build(_scripts.statements(self.script))
+        self.interrupter.check()
         if part is None or self.version > 1:
             _quota.write_setting(db, "whole script", 1)
             db.commit()
@@ -283,8 +288,10 @@ class Database:
         finally:
             self._memory_ceiling = None
 
-    def _exceeds_ceiling(self) -> bool:
+    def _must_abort(self) -> bool:
         ceiling = self._memory_ceiling
+        if self.interrupter.is_set:  # this handler replaces the interrupter's
+            return True
         return ceiling is not None and _in_memory.resident_bytes() > ceiling
 
     def prepare(self, level: int, *, is_alone: bool) -> bool:
@@ -342,6 +349,7 @@ class Database:
 
     def end(self, *, keep: bool) -> Exception | None:
         """End a command. If an error is returned, it has rolled back the whole batch."""
+        self.interrupter.check()
         db = self.writer
         fault: Exception | None = None
         if not db.in_transaction:
@@ -380,8 +388,9 @@ class Database:
         """Roll back to the last stored state."""
         with contextlib.suppress(sqlite3.Error):
             self.writer.take_back()
-        with contextlib.suppress(sqlite3.Error):  # SQLite may have rolled back already
-            self.writer.rollback()
+        for _ in range(2):  # the one interrupt may hit the first attempt
+            with contextlib.suppress(sqlite3.Error):  # SQLite may have rolled back already
+                self.writer.rollback()
         self.guard.rolled_back()
         self._next = None
 
@@ -399,6 +408,7 @@ class Database:
                 self.prepare(level, is_alone=False)
 
     def _commit(self, applied: Index, sessions: Sequence[bytes], *, replace: bool) -> None:
+        self.interrupter.check()
         db, guard = self.writer, self.guard
         if self._next is not None:
             part, self._next = self._next, None
@@ -520,6 +530,7 @@ class Database:
         part = self.directory / f"{self.number + 1}.part"
         try:
             with self.explained(), contextlib.closing(self._connect_reader()) as db:
+                self.interrupter.watch(db)
                 db.run("VACUUM INTO ?", (str(self.new_part()),))
                 _keep_sequences(db, part)
         except StorageError as error:
