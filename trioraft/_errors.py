@@ -381,8 +381,9 @@ class VersionError(RaftError):
 class CommandFailedError(RaftError):
     """A command method of a replicated object raised an exception that its class does not declare.
 
-    The exception is the command's result on every replica. The command counts as applied, the group
-    keeps running, and changes that the method made before it raised are not rolled back.
+    The exception is the command's result on every replica. The group keeps running. In a strict
+    group, a transaction or a database, the command is undone. Otherwise, changes that the method
+    made before it raised stay, and the message says so.
 
     `class_name` and `text` describe the original exception; the leader logs its traceback. Control
     characters are escaped in this error's message but not in `text`.

@@ -226,6 +226,9 @@ class StateMachine:
         """Return one-sentence warnings for this replica's status. Called like `_trioraft_usage`."""
         return ()
 
+    def _trioraft_detach_views(self) -> None:
+        """Keep existing results of `snapshot` as they are, even if a query changes the state."""
+
     def _trioraft_has_exchange(self) -> bool:
         """Whether it has used timers, messages or transactions. Called like `_trioraft_usage`."""
         return False

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from trioraft import ConfigError, Replicated, SnapshotError, VersionError, WireError, command
-from trioraft.replicated.values._freezing import freeze
+from trioraft.replicated.values import Copier
 from trioraft.replicated.values._values import pack, unpack
 from trioraft.wire import decode_value, encode_value
 
@@ -180,7 +180,7 @@ def test_a_cyclic_attribute_is_named() -> None:
 
 @given(VALUES)
 def test_freeze_preserves_values_and_types(value: Any) -> None:
-    assert repr(freeze(value, "", set())) == repr(value)
+    assert repr(Copier.for_view().copy(value, "")) == repr(value)
 
 
 def test_an_unserializable_attribute_is_named() -> None:
@@ -216,11 +216,11 @@ def test_mixed_record_forms_are_rejected() -> None:
         Store().restore(iter([["replicated object", 1, 1], ["rows", 0, [5]], ["rows", 1, [1]]]))
 
 
-@pytest.mark.parametrize("head", [["replicated object", 5, 1], ["replicated object", 1, 2]])
+@pytest.mark.parametrize("head", [["replicated object", 6, 1], ["replicated object", 1, 2]])
 def test_a_snapshot_of_newer_code_names_both_versions(head: list[Any]) -> None:
     with pytest.raises(
         VersionError,
-        match=r"version \d of Store \(format \d\), and the code of this node is at 1 \(format 4\)",
+        match=r"version \d of Store \(format \d\), and the code of this node is at 1 \(format 5\)",
     ):
         Store().restore(iter([head]))
 

@@ -45,7 +45,7 @@ async def upgrade(options: Namespace) -> int:
             if not options.json:
                 print_line(f"[{number}/{len(groups)}] group {group.label}: {_outcome(rows[-1])}")
     failed = sum(row["error"] is not None for row in rows)
-    raised = sum(row["before"] != row["after"] for row in rows)
+    raised = sum(row["before"] != row["after"] or "made_strict" in row for row in rows)
     lines = [f"{counted(raised, 'group')} upgraded" + f", {failed:,} failed" * (failed > 0)]
     if missed:
         lines.append(f"{nodes(missed)} did not respond, and may have more groups: run this again")
@@ -75,15 +75,20 @@ async def _try_upgrade(cluster: Nodes, group: FoundGroup, options: Namespace) ->
     row: Report = {"group": group.id, "before": None, "after": None, "error": None}
     try:
         # Connections outlive the time limit, so they are opened outside of it.
-        found = await (await cluster.any_of(group.nodes)).call("code-versions", group.id)
+        connection = await cluster.any_of(group.nodes)
+        found = await connection.call("code-versions", group.id)
         if found is None:
             return row
         row["before"] = row["after"] = found["in_use"]
         newest = _newest(found["members"], found["in_use"], force=options.force)
         if newest:
             connection = await cluster.any_of(newest)
+            found = await connection.call("code-versions", group.id)
+        if newest or found.get("lacks_strictness"):
             with trio.fail_after(options.timeout):
                 row["after"] = await connection.call("upgrade", group.id, options.force)
+            if found.get("lacks_strictness"):
+                row["made_strict"] = True
     except trio.TooSlowError:
         row["error"] = f"no result after {options.timeout:g} s; the upgrade may still complete"
     except RaftError as error:
@@ -120,8 +125,9 @@ def _outcome(row: Report) -> str:
     if row["before"] is None:
         return "has no versions, because it is not a replicated object"
     if row["before"] == row["after"]:
-        return f"already at version {row['after']}"
-    return f"upgraded from version {row['before']} to {row['after']}"
+        return f"{'made strict,' if 'made_strict' in row else 'already'} at version {row['after']}"
+    also = ", and made strict" if "made_strict" in row else ""
+    return f"upgraded from version {row['before']} to {row['after']}{also}"
 
 
 # --- quota ----------------------------------------------------------------------------------------

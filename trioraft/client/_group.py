@@ -572,6 +572,7 @@ class RemoteGroup:
         calls = calls_of(self._stub)
         calls.version = max(calls.version, info["version"])
         calls.level = max(calls.level, info.get("feature_level", 0))
+        calls.is_strict |= info.get("is_strict", False)
 
     async def member(self) -> Link:
         """Return a link to the local replica, or else to a member that is chosen round-robin."""

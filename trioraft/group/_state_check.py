@@ -198,6 +198,7 @@ class StateCheck:
         ):
             return machine.query(query)
         before = self._take_view(queries)
+        machine._trioraft_detach_views()
         try:
             return machine.query(query)
         finally:

@@ -27,7 +27,8 @@ Invariants:
   are always copied, and keep their exact types.
 - A call that is rejected at the caller never reaches the log.
 - A replica whose code is too old for an entry stops before it changes anything.
-- The version in use is replicated state: a log entry raises it, and snapshots include it.
+- The version in use and strictness are replicated state: log entries set them, and snapshots
+  include them.
 
 Modules:
 
@@ -38,6 +39,8 @@ Modules:
 - `_methods`: `@command` and `@query`.
 - `_caller`: the path from a call to the group, and back.
 - `_calls`: the library's state for one object, and running its method bodies.
+- `_strict`: how a group becomes strict.
+- `_journal` and `_journaled`: the undo journal of a strict group.
 - `_results`: the encoding of return values and exceptions.
 - `values`: what arguments, results and attributes may be, and how they are copied and packed.
 - `_fields`: keeps a new field or enum member out of the log until an upgrade.
@@ -108,6 +111,7 @@ from ._state import (
     read_attributes as read_attributes,
 )
 from ._steps import Step as Step, as_step as as_step, step as step
+from ._strict import begin_journal as begin_journal
 from ._upgrade import upgrade_to as upgrade_to
 from ._waiting import NotYet as NotYet
 from .exchange import MessageFailure as MessageFailure

@@ -30,6 +30,7 @@ from ._checking import EXCHANGE_LEVEL, needs_exchange
 from ._fields import EXTEND, FIELDS, FieldTable, covers, first_unused
 from ._methods import UPGRADE, Body, Call, Command, Query, fields_in_code, has_typed
 from ._results import Outcome, is_unknown, is_waiting, lock_in, open_answer, version_of
+from ._strict import STRICT_CALL, STRICT_LEVEL, keeps_changes
 from ._waiting import Rounds
 from .exchange import read_after, run_in_line
 from .values import FINISHED_LEVEL, TYPED_LEVEL, pack
@@ -107,6 +108,9 @@ class ObjectCaller:
         """The table that the group last returned. A member's own replica may lag behind it."""
         self._fields_lock: trio.Lock | None = None
         self._level_asked_at = -math.inf
+        self._strict_lock: trio.Lock | None = None
+        self._may_be_new = machine._trioraft_is_strict
+        """Whether commands must first check that the group does not have to become strict."""
         self._rounds: Rounds | None = None
         self.prior_reads: Final[dict[trio.lowlevel.Task, trio.Event]] = {}
         """Background reads that later commands must not overtake, each with its completion."""
@@ -143,6 +147,8 @@ class ObjectCaller:
             return open_answer(answer, declared, method.body.name, group.id, body)
         except CommandFailedError as error:
             await self._mention_upgrade(error, group)
+            if keeps_changes(self._machine, body):
+                await self.mention_changes(error, group)
             raise
 
     async def pack_command(
@@ -243,10 +249,41 @@ class ObjectCaller:
                 break
         self._learned_fields = open_answer(answer, (), "upgrade", group.id)
 
+    async def make_strict(self, group: ObjectGroup) -> None:
+        """Log that the group is strict, unless it is.
+
+        Raises:
+            VersionError: its feature level is too low.
+            CommandFailedError: its state has a value that a strict group cannot hold.
+        """
+        await group.retry(group.read_barrier)
+        if not self._calls.is_strict:
+            name = type(self._machine).__name__
+            await self.require_level(group, STRICT_LEVEL, name, " with strict=True")
+            open_answer(await self.submit(group, STRICT_CALL), (), "upgrade", group.id)
+            await group.retry(group.read_barrier)
+
+    async def begin_strict(self, group: ObjectGroup) -> None:
+        """Make a new group of a strict class strict. Call it on a member, before each command.
+
+        Raises:
+            VersionError: see `make_strict`.
+        """
+        if not self._may_be_new:
+            return
+        calls, lock = self._calls, self._strict_lock or trio.Lock()
+        self._strict_lock = lock
+        async with lock:  # concurrent first calls share one entry, and stay in order
+            if calls.lacks_strictness and calls.is_new:
+                await group.retry(group.read_barrier)  # this replica may not have replayed its log
+                if calls.is_new:
+                    await self.make_strict(group)
+        self._may_be_new = lock.locked()
+
     def forget_group(self) -> None:
         """Drop what a client has learned about its group, because that was re-created."""
         self._calls.version = self._calls.level = 0
-        self._learned_fields = {}
+        self._calls.is_strict, self._learned_fields = False, {}
 
     async def wait_level(self, group: ObjectGroup, level: int) -> bool:
         """Return whether the group has reached a feature level. Waits briefly, because this caller
@@ -290,12 +327,26 @@ class ObjectCaller:
             )
             error.args = (f"{error} ({hint})",)
 
+    async def mention_changes(self, error: CommandFailedError, group: ObjectGroup) -> None:
+        """Add to the error of a command that it was not undone, unless the group is strict."""
+        if self._calls.is_strict:
+            return
+        # This caller's view may be stale.
+        with trio.move_on_after(_LEVEL_CHECKS * _LEVEL_INTERVAL), suppress(RaftError):
+            await group.read_barrier()
+        if not self._calls.is_strict:
+            fix = "" if self._calls.lacks_strictness else "add strict=True to the class, and "
+            text = f"its earlier changes stay; to have them undone, {fix}call upgrade()"
+            error.args = (f"{error} ({text})",)
+
     async def submit(self, group: ObjectGroup, call: Call) -> bytes:
         """Apply a command exactly once, and return its encoded result.
 
         All commands of this object share one session. If it has expired, commands that are known
         not to be in the log are retried in a new one.
         """
+        if self._may_be_new and call.name != UPGRADE:
+            await self.begin_strict(group)
         if self.prior_reads and trio.lowlevel.current_task() not in self.prior_reads:
             for ended in [*self.prior_reads.values()]:
                 await ended.wait()

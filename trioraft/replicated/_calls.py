@@ -8,6 +8,7 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, overload
 
 from .. import _features
@@ -35,6 +36,7 @@ from .values import TYPED_LEVEL, MismatchError, limits_at
 
 if TYPE_CHECKING:
     from ..group import Parking
+    from ._journal import Journal
     from ._replicated import Replicated
 
 
@@ -62,6 +64,10 @@ class Calls:
         """The group's feature level, as of the entry that is being applied."""
         self.is_strict = False
         """Whether a command that raises is undone. It is replicated state."""
+        self.journal: Journal | None = None
+        """The undo journal, on a replica of a strict group."""
+        self.has_history = False
+        """Whether a snapshot was restored that may include commands."""
         self.initial: dict[str, Any] = {}
         """The object's attributes as `__init__` left them, packed."""
         self.migrating_from = 0
@@ -95,6 +101,16 @@ class Calls:
         """
         return self.is_strict or self._machine._trioraft_is_strict
 
+    @property
+    def is_new(self) -> bool:
+        """Whether no command has run in the group, as far as this replica knows."""
+        return not (self.applied_name or self.has_history)
+
+    @property
+    def lacks_strictness(self) -> bool:
+        """Whether the class is strict, and the group is not."""
+        return self._machine._trioraft_is_strict and not self.is_strict
+
     @overload
     def run(self, body: Body, arguments: dict[str, Any], context: ApplyContext | None) -> bytes: ...
     @overload
@@ -127,7 +143,10 @@ class Calls:
             )
         self._running = tuple.__new__(Running, (threading.get_ident(), body.name, context))
         try:
-            result = body.run(self._machine, arguments)
+            if self.journal is None or context is None:
+                result = body.run(self._machine, arguments)
+            else:
+                result = self.journal.run(body, arguments)
         except MismatchError as error:
             if context is None:
                 return encode_unknown(f"{error}, in the code of the replica that was asked")
@@ -189,9 +208,14 @@ class Calls:
             mark: a number that rises with each notification; see `LocalGroup.wait_here`.
         """
         exchange = self.exchange
-        if self.parking is not None and not (exchange and exchange.transactions.is_trial):
-            # A call from the line has the index of an earlier entry, which is applied already.
-            self.parking.notify((exchange and exchange.applying) or index, topic, mark)
+        if self.parking is None or (exchange and exchange.transactions.is_trial):
+            return
+        # A call from the line has the index of an earlier entry, which is applied already.
+        index = (exchange and exchange.applying) or index
+        if self.journal is not None and self.journal.is_recording:
+            self.journal.on_keep.append(partial(self.parking.notify, index, topic, mark))
+        else:
+            self.parking.notify(index, topic, mark)
 
     @property
     def running(self) -> Running | None:

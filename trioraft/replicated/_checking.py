@@ -23,6 +23,7 @@ from ._methods import (
     Query,
     has_typed,
 )
+from ._strict import STRICT_CALL, STRICT_LEVEL
 from ._upgrade import FORCE, check_code_versions
 from .values import FINISHED_LEVEL, TYPED_LEVEL, is_finished
 
@@ -116,6 +117,13 @@ def _check_upgrade(
 ) -> str | None:
     if FIELDS in call.arguments or has_typed(call.arguments):
         _check_level(machine, TYPED_LEVEL)
+    if call == STRICT_CALL:
+        if not machine._trioraft.checks_arguments:
+            raise VersionError(
+                f"{type(machine).__name__} is not strict on the contacted node: deploy the new code"
+                " there first. Nothing is in the log"
+            )
+        _check_level(machine, STRICT_LEVEL)
     if records_fields(machine, call) and call.arguments[EXTEND] is False:
         return None
     if call.version > machine._trioraft_newest:

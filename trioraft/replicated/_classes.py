@@ -45,6 +45,7 @@ def _check_names(cls: type[Replicated], library: type) -> None:
     """Reject a class that redefines a reserved name, or makes a hook a command or query."""
     own = vars(cls).keys() - {"_trioraft_methods", "_trioraft_newest", "_trioraft_migrations"}
     own -= {"_trioraft_annotations", "_trioraft_users"}  # `slots=True` copies a whole class
+    own -= {"_trioraft_is_strict"}
     names = {name for base in (StateMachine, library) for name in vars(base)}
     reserved = {name for name in names if not name.startswith("__")} - _OVERRIDABLE
     taken = sorted((reserved | cls._trioraft_taken) & own)

@@ -8,6 +8,7 @@ from .._errors import ConfigError, check_seconds, check_whole, repr_of
 from .._machine import ApplyContext
 from .._types import GroupId
 from ._checking import check_exchange
+from ._journaled import SEPARATING
 from ._methods import Command, Query
 from ._waiting import check_topic
 from .exchange import Exchange, MessageFailure, defer
@@ -24,15 +25,16 @@ _NAME_MAX: Final = 256
 class CommandContext(ApplyContext):
     """What `Replicated.context` returns: an `ApplyContext` with methods for the running command.
 
-    Timers and messages are state, like attributes: they are durable once the command is, and stay
-    if the body raises later. Their methods are commands, as in ``Shop.cancel``.
+    Timers and messages are state, like attributes: they are durable once the command is. If the
+    body raises later, they are undone in a strict group, and stay in any other.
+    Their methods are commands, as in ``Shop.cancel``.
     """
 
     _calls: Calls
 
     def notify(self, topic: str) -> None:
-        """Wake the queries that wait for `topic`; see `NotYet`. They run after this command, even
-        if it raises. Notifications are not stored, and are cheap if nobody waits.
+        """Wake the queries that wait for `topic`; see `NotYet`. They run after this command, unless
+        it is undone. Notifications are not stored, and are cheap if nobody waits.
 
         Raises:
             ConfigError: `topic` is not a string.
@@ -87,7 +89,7 @@ class CommandContext(ApplyContext):
             check_whole("a group id", group, 0, 2**63 - 1)
         else:
             _check_name("group", group)
-        call = defer(method, args, kwargs, self._calls)
+        call = self._defer(method, args, kwargs)
         exchange, command = self._exchange()
         return SentMessage(self, exchange.send(command, group, call, self))
 
@@ -102,8 +104,15 @@ class CommandContext(ApplyContext):
         exchange, command = self._exchange()
         exchange.set_timer(command, name, self.time + delay, deferred)
 
+    def _defer(self, method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+        if (journal := self._calls.journal) is None:
+            return defer(method, args, kwargs, self._calls)
+        with journal.paused():  # packing knows only the ordinary containers
+            args, kwargs = SEPARATING.copy((args, kwargs), "an argument")
+        return defer(method, args, kwargs, self._calls)
+
     def _defer_own(self, method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
-        deferred, machine = defer(method, args, kwargs, self._calls), self._calls._machine
+        deferred, machine = self._defer(method, args, kwargs), self._calls._machine
         name = getattr(method, "_trioraft_method", method).name
         if not isinstance(machine._trioraft_methods.get(name), Command):
             raise TypeError(f"{type(machine).__name__} has no command {name}(): use send()")

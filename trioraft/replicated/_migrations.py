@@ -18,8 +18,9 @@ from .._machine import StateMachine
 from ..wire import decode_value, encode_value
 from ._fields import record_fields
 from ._methods import UPGRADE, Body, Command, check_version
-from ._state import read_attributes, to_records, write_attributes
-from .values import SortedDict, freeze_attributes
+from ._state import library_attributes, read_attributes, to_records, write_attributes
+from ._strict import STRICT_BODY
+from .values import EXACT_LEVEL, IMMUTABLE, SortedDict, freeze_attributes
 
 if TYPE_CHECKING:
     from ._replicated import Replicated
@@ -128,6 +129,8 @@ def _upgrade(machine: Replicated, version: int, is_trial: bool) -> int:
                 doing = f"{function.__qualname__}(), the migration to version {number},"
                 function(machine)
             doing = "checking the migrated state"
+            if calls.journal is not None:
+                calls.journal.settle()
             _check_state(machine)
             if is_trial:
                 roll_back()
@@ -155,12 +158,14 @@ UPGRADE_BODY: Final = Body(_upgrade)
 """The body that replicas run for an upgrade entry. It fails like any other command."""
 
 FIELDS_BODY: Final = Body(record_fields)
-"""The body for an upgrade entry that records fields. `logged_bodies` lists it as version 0."""
+"""The body for an upgrade entry that records fields."""
 
 
 def logged_bodies(cls: type[Replicated]) -> dict[tuple[str, int], Body]:
-    """Return every body that a log entry can invoke, by name and version, including the upgrade."""
-    return {(UPGRADE, 0): FIELDS_BODY, (UPGRADE, 1): UPGRADE_BODY} | {
+    """Return every body that a log entry can invoke, by name and version. The library's own bodies
+    have made-up versions of the upgrade.
+    """
+    return {(UPGRADE, -1): STRICT_BODY, (UPGRADE, 0): FIELDS_BODY, (UPGRADE, 1): UPGRADE_BODY} | {
         (name, version): body
         for name, method in cls._trioraft_methods.items()
         if isinstance(method, Command)
@@ -169,13 +174,23 @@ def logged_bodies(cls: type[Replicated]) -> dict[tuple[str, int], Body]:
 
 
 def _keep_state(machine: Replicated) -> Callable[[], None]:
-    """Copy the state, and return a function that restores the copy."""
+    """Return a function that restores the current state."""
+    calls = machine._trioraft
+    if calls.journal is not None:
+        return partial(calls.journal.end, is_kept=False)
     if not machine._trioraft_saves_attributes():
         records = [encode_value(record) for record in machine.save()]
         return lambda: machine.load(map(decode_value, records))
     attributes = read_attributes(machine)
-    # Values in a `SortedDict` are never mutated, so its shallow copy is enough.
-    copies = {id(value): value.copy() for value in attributes.values() if type(value) is SortedDict}
+    copies: dict[int, Any] = {}
+
+    def copy_values(values: list[Any]) -> list[Any]:
+        return values if IMMUTABLE.issuperset(map(type, values)) else copy.deepcopy(values, copies)
+
+    for name, value in attributes.items():
+        if type(value) is SortedDict:
+            is_shallow = calls.level < EXACT_LEVEL or name in library_attributes(type(machine))
+            copies[id(value)] = value.copy() if is_shallow else value._copy_with(copy_values)
     return partial(write_attributes, machine, copy.deepcopy(attributes, copies))
 
 

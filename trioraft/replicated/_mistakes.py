@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from .._errors import WireError
 from ._migrations import is_migration
-from ._state import pack_attributes, read_attributes
+from ._state import pack_attributes, per_class, read_attributes
 from ._unknown import assigned_by_methods
 from .values import SortedDict, annotated_attributes, freeze_attributes
 
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from ._replicated import Replicated
 
 T = TypeVar("T", bound="Replicated")
-F = TypeVar("F", bound=Callable[..., Any])
 
 _CHECKS_MAX: Final = 8
 """How many calls of each plain method are checked for a change of the state."""
@@ -85,11 +84,7 @@ class _Stub:
         super().__setattr__(name, value)
 
 
-def _per_class(function: F) -> F:
-    return cast("F", functools.lru_cache(maxsize=1024)(function))
-
-
-@_per_class
+@per_class
 def stub_class(kind: type[T]) -> type[T]:
     """Return the class for a client's object: a subclass that passes for `kind`."""
     if _Stub in kind.__mro__:  # the `type` of another client object
@@ -102,7 +97,7 @@ def stub_class(kind: type[T]) -> type[T]:
     return cast("type[T]", metaclass(kind.__name__, (_Stub, kind), namespace))
 
 
-@_per_class
+@per_class
 def _state_names(kind: type[Replicated]) -> frozenset[str]:
     names = {name for name in annotated_attributes(kind) if not hasattr(kind, name)}
     names |= assigned_by_methods(kind)

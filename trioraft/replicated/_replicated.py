@@ -30,6 +30,8 @@ from ._checking import EXCHANGE_LEVEL, PREFIX, records_fields
 from ._classes import check_class, check_stored, find_methods, is_of_library
 from ._context import CommandContext
 from ._fields import FieldTable, check_table
+from ._journal import view_of
+from ._journaled import SEPARATING
 from ._methods import (
     LIBRARY_PREFIX,
     QUERY_STEP,
@@ -51,16 +53,26 @@ from ._state import (
     StartedDigests,
     digest_attributes,
     from_records,
+    library_attributes,
     pack_attributes,
     read_attributes,
     to_records,
     unpack_attributes,
     write_attributes,
 )
+from ._strict import (
+    STRICT_BODY,
+    STRICT_CALL,
+    STRICT_LEVEL,
+    begin_journal,
+    check_can_be_strict,
+    is_keyword_of_user,
+    set_keyword,
+)
 from ._unknown import unknown_attributes
 from ._upgrade import upgrade_to
 from .exchange import Exchange, answer_query, apply_entry, summarize
-from .values import TYPED_LEVEL, Annotations, freeze_attributes
+from .values import TYPED_LEVEL, Annotations, Copier, freeze_attributes
 
 _log = logging.getLogger("trioraft.node")
 
@@ -72,11 +84,16 @@ _FIELDS_FORMAT: Final = 3
 """The format of a snapshot whose header ends with a quota or None, and the fields in use."""
 _EXCHANGE_FORMAT: Final = 4
 """Like format 3, and the records of the exchange follow the header."""
+_STRICT_FORMAT: Final = 5
+"""Like format 3, and then whether the records of the exchange follow, and whether the group is
+strict. If it is not, it has not run any command yet, and so still counts as new.
+"""
 _HEADERS: Final[dict[int, list[list[type]]]] = {
     _SNAPSHOT_FORMAT: [[]],
     _QUOTA_FORMAT: [[int]],
     _FIELDS_FORMAT: [[int, dict], [type(None), dict]],
     _EXCHANGE_FORMAT: [[int, dict], [type(None), dict]],
+    _STRICT_FORMAT: [[type(None), dict, bool, bool]],
 }
 """The types that may follow the version in the header, by format."""
 
@@ -201,10 +218,10 @@ class Replicated(StateMachine):
             strict: commands are all or nothing. Subclasses inherit it.
             is_base: the class belongs to the library, and reserves the names that it defines.
         """
+        if strict is not None and is_keyword_of_user(cls, Replicated):
+            arguments["strict"], strict = strict, None
         super().__init_subclass__(**arguments)
         check_class(cls, Replicated, is_base=is_base)
-        if strict:
-            cls._trioraft_is_strict = True
         cls._trioraft_annotations = Annotations(cls)
         cls._trioraft_methods = find_methods(cls)
         cls._trioraft_migrations = find_migrations(cls, commands_of(cls).values())
@@ -212,6 +229,8 @@ class Replicated(StateMachine):
         versions += [version for version, _ in cls._trioraft_migrations.steps]
         cls._trioraft_newest = max(versions, default=1)
         check_stored(cls)
+        if not is_base:
+            set_keyword(cls, strict)
 
     # --- public API
     # -----------------------------------------------------------------------------------
@@ -249,7 +268,8 @@ class Replicated(StateMachine):
         announcement is used, and without one it is not checked.
 
         This also puts new fields of argument classes and new enum members into use. They need no
-        new version, but without one, the members' code is not checked.
+        new version, but without one, the members' code is not checked. If the class is strict, it
+        makes the group strict, for good.
 
         Args:
             force: upgrade even if a member is known to run older code, or runs a trioraft release
@@ -257,7 +277,9 @@ class Replicated(StateMachine):
 
         Raises:
             VersionError: the members named in the message run older code. Nothing was written to
-                the log.
+                the log. Or the group's feature level is too low for a strict group.
+            CommandFailedError: a migration failed, or the state has a value that a strict group
+                cannot hold.
             RuntimeError: the object is not in a group, or the caller is a method body.
             RaftError: as for any command.
 
@@ -271,6 +293,8 @@ class Replicated(StateMachine):
                 await group.retry(group.read_barrier)
             if calls.level >= TYPED_LEVEL:  # below it, no fields are recorded yet
                 await calls.caller.send_fields(group, own, extend=True)
+        if self._trioraft.lacks_strictness:
+            await self._trioraft.caller.make_strict(self._trioraft.check("upgrade"))
         return version
 
     async def wait_change(self, after: Index) -> Index:
@@ -345,7 +369,7 @@ class Replicated(StateMachine):
         calls = self._trioraft
         unknown = unknown_attributes(type(self), Replicated, initial, found)
         calls.unknown = [name for name in unknown if name in attributes]
-        for warning in Replicated._trioraft_warnings(self):
+        for warning in _unknown_warning(self):
             _log.warning("group %s: %s", "?" if calls.group is None else calls.group.id, warning)
 
     def digest(self) -> Digest | Callable[[], Digest] | None:
@@ -459,15 +483,19 @@ class Replicated(StateMachine):
         """Called when a snapshot or a migration has replaced the attributes."""
 
     def _trioraft_warnings(self) -> Sequence[str]:
-        names = [name for name in self._trioraft.unknown if hasattr(self, name)]
-        if not names:
-            return ()
-        text = (
-            f"the snapshot has state that {type(self).__name__} no longer sets:"
-            f" {repr_of(names)[1:-1]}. It is kept, but the code may not see it. Set it in"
-            " `__init__` again, and rename or drop it with a @migration"
-        )
-        return [text]
+        calls, warnings = self._trioraft, [*_unknown_warning(self)]
+        if calls.lacks_strictness and not calls.is_new:
+            warnings.append(
+                f"{type(self).__name__} is strict, but the group is not, so a command that raises"
+                " keeps its changes: call upgrade(), or run `trioraft upgrade`"
+            )
+        return tuple(warnings)
+
+    def _trioraft_detach_views(self) -> None:
+        if self._trioraft.is_strict:  # its views share the stored values
+            with contextlib.suppress(WireError):  # the view reports it
+                copies = freeze_attributes(read_attributes(self), "", SEPARATING)
+                write_attributes(self, copies)
 
     def _trioraft_has_exchange(self) -> bool:
         return self._trioraft.exchange is not None
@@ -509,15 +537,9 @@ class Replicated(StateMachine):
     def snapshot(self) -> Iterable[Any]:
         """:meta private:"""
         refuse_generator(self, "save")
-        mark = [_SNAPSHOT_MARK, _SNAPSHOT_FORMAT, self._trioraft.version]
-        if self._trioraft.quota is not None:
-            mark = [_SNAPSHOT_MARK, _QUOTA_FORMAT, self._trioraft.version, self._trioraft.quota]
-        if fields := self._trioraft.fields:
-            mark = [*mark[:1], _FIELDS_FORMAT, mark[2], self._trioraft.quota, fields]
-        head: Iterable[Any] = [mark]
+        head: Iterable[Any] = [_header(self._trioraft)]
         if exchanged := _freeze_exchange(self):
-            mark = [*mark[:1], _EXCHANGE_FORMAT, mark[2], self._trioraft.quota, fields]
-            head = itertools.chain([mark], Exchange.records(exchanged))
+            head = itertools.chain(head, Exchange.records(exchanged))
         if (type(self).save, type(self).digest) != (Replicated.save, Replicated.digest):
             return PrefixedView(head, self.save())
         # Records and digests share one copy, because copying blocks the event loop.
@@ -540,20 +562,50 @@ class Replicated(StateMachine):
             text = f"the snapshot is of version {version} of {type(self).__name__} (format {form})"
             raise VersionError(
                 f"{text}, and the code of this node is at {self._trioraft_newest} (format"
-                f" {_EXCHANGE_FORMAT})"
+                f" {max(_HEADERS)})"
             )
         if [*map(type, rest)] not in _HEADERS[form]:
             raise WireError(f"the snapshot header does not match its format, {form}")
         fields = check_table(rest[1]) if form >= _FIELDS_FORMAT else {}
-        exchange = Exchange(self) if form == _EXCHANGE_FORMAT else None
+        has_exchange, is_strict = rest[2:] or (form == _EXCHANGE_FORMAT, False)
+        if is_strict:
+            check_can_be_strict(self)
+        exchange = Exchange(self) if has_exchange else None
         if exchange is not None:
             exchange.load(records)
         self.load(records)
+        if is_strict:
+            begin_journal(self)
+        else:  # a repair may go back to an earlier state
+            self._trioraft.journal, self._trioraft.is_strict = None, False
+        self._trioraft.has_history = is_strict or form != _STRICT_FORMAT
         self._trioraft.exchange = exchange
         self._trioraft.fields = fields
         self._trioraft.version = version
         self._trioraft.quota = rest[0] if rest else None
         self._trioraft_replaced()
+
+
+def _header(calls: Calls) -> list[Any]:
+    """Return the first record of a snapshot, in the oldest format that can hold it."""
+    has_exchange, both = calls.exchange is not None, [calls.quota, calls.fields]
+    is_new = calls.lacks_strictness and calls.is_new and calls.level >= STRICT_LEVEL
+    if calls.is_strict or is_new:
+        form, rest = _STRICT_FORMAT, [*both, has_exchange, calls.is_strict]
+    elif has_exchange or calls.fields:
+        form, rest = _EXCHANGE_FORMAT if has_exchange else _FIELDS_FORMAT, both
+    else:
+        form, rest = (_SNAPSHOT_FORMAT, []) if calls.quota is None else (_QUOTA_FORMAT, both[:1])
+    return [_SNAPSHOT_MARK, form, calls.version, *rest]
+
+
+def _unknown_warning(machine: Replicated) -> Iterator[str]:
+    if names := [name for name in machine._trioraft.unknown if hasattr(machine, name)]:
+        yield (
+            f"the snapshot has state that {type(machine).__name__} no longer sets:"
+            f" {repr_of(names)[1:-1]}. It is kept, but the code may not see it. Set it in"
+            " `__init__` again, and rename or drop it with a @migration"
+        )
 
 
 def _to_records(machine: Replicated, frozen: dict[str, Any]) -> Iterator[Any]:
@@ -579,7 +631,10 @@ def _freeze(machine: Replicated) -> dict[str, Any]:
     """Copy the current attributes, marking deleted ones with `GONE`."""
     attributes = read_attributes(machine, Replicated)
     deleted = dict.fromkeys(sorted(machine._trioraft.initial.keys() - attributes.keys()), GONE)
-    return freeze_attributes(attributes, type(machine).__name__) | deleted
+    if machine._trioraft.is_strict:
+        return view_of(attributes) | deleted
+    kind, copier = type(machine), Copier.for_view()
+    return freeze_attributes(attributes, kind.__name__, copier, library_attributes(kind)) | deleted
 
 
 # --- versions -------------------------------------------------------------------------------------
@@ -594,6 +649,9 @@ def _apply_upgrade(machine: Replicated, call: Call, context: ApplyContext) -> by
     version, newest = call.version, machine._trioraft_newest
     if records_fields(machine, call):
         return machine._trioraft.run(FIELDS_BODY, call.arguments, context)
+    if call == STRICT_CALL and machine._trioraft.level >= STRICT_LEVEL:
+        check_can_be_strict(machine)
+        return machine._trioraft.run(STRICT_BODY, call.arguments, context)
     if version > newest:
         text = f"the group was upgraded to version {version} of {type(machine).__name__}"
         raise VersionError(
@@ -736,6 +794,7 @@ def make_stub(kind: type[T]) -> T:
     """Return a stateless proxy of class `kind`, for a client. Bind it with `join_group`."""
     stub = cast("T", kind.__new__(stub_class(kind)))
     stub._trioraft.version = stub._trioraft.level = 0
+    stub._trioraft.has_history = True  # the contacted node makes a new group strict
     return stub
 
 
@@ -781,6 +840,8 @@ def run_alone(
     calls._running = Running(threading.get_ident(), body.name, context)
     try:
         with machine._trioraft_alone(context):
-            return body.run(machine, arguments)
+            if calls.journal is None or context is None:
+                return body.run(machine, arguments)
+            return calls.journal.run(body, arguments)
     finally:
         calls._running = None

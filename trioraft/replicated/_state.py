@@ -12,12 +12,14 @@ size limit is encoded, and its bytes are split over ``PART`` records.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import dis
+import inspect
+from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
-from functools import cached_property
+from functools import cached_property, lru_cache
 from hashlib import blake2b
 from itertools import chain, islice
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, TypeVar, cast
 
 from .._errors import VersionError, WireError, explain
 from .._machine import StateMachine
@@ -51,6 +53,8 @@ from .values import (
     weigh,
     with_advice,
 )
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 _PIECE_BYTES: Final = 64 << 10
 """The approximate size of a record."""
@@ -86,6 +90,11 @@ class _Form(IntEnum):
     """A dict with typed keys."""
 
 
+def per_class(function: F) -> F:
+    """Cache a function of classes. Type checkers reject a class as an argument of `lru_cache`."""
+    return cast("F", lru_cache(maxsize=1024)(function))
+
+
 def read_attributes(machine: StateMachine, library: type = StateMachine) -> dict[str, Any]:
     """Return the user's attributes, from `__dict__` and slots. The slots of `library` and its bases
     are excluded.
@@ -112,7 +121,19 @@ def write_attributes(machine: StateMachine, attributes: dict[str, Any]) -> None:
         object.__setattr__(machine, name, attributes[name])
 
 
-def _slots(kind: type, library: type) -> set[str]:
+@per_class
+def library_attributes(kind: type) -> frozenset[str]:
+    """Return the attributes that the library's classes among the bases of `kind` set. Those classes
+    never change a value of a `SortedDict` in place, so a copy of the state may share such values.
+    """
+    ours = [base for base in kind.__mro__ if base.__module__.startswith("trioraft.")]
+    inits = [inspect.unwrap(vars(base)["__init__"]) for base in ours if "__init__" in vars(base)]
+    steps = chain.from_iterable(map(dis.get_instructions, inits))
+    return frozenset(step.argval for step in steps if step.opname == "STORE_ATTR")
+
+
+@per_class
+def _slots(kind: type, library: type) -> tuple[str, ...]:
     """Return the mangled names of the slots that the user's classes define."""
     found = set()
     for base in kind.__mro__:
@@ -123,7 +144,7 @@ def _slots(kind: type, library: type) -> set[str]:
             if name not in {"__dict__", "__weakref__", "_trioraft"}:
                 hidden = name.startswith("__") and not name.endswith("__")
                 found.add(f"_{base.__name__.lstrip('_')}{name}" if hidden else name)
-    return found
+    return tuple(sorted(found))
 
 
 class _Attribute:

@@ -8,7 +8,7 @@ from typing import Any, Final, Generic, ParamSpec, TypeVar
 from .._errors import ConfigError, VersionError, check_whole, repr_of
 from .._machine import ApplyContext
 from ..objects import ReplicatedDatabase
-from ..replicated import Command, Method, Replicated, run_alone
+from ..replicated import Command, Method, Replicated, begin_journal, run_alone
 from ..replicated._migrations import UPGRADE_BODY, MigrationError
 from ._arguments import pack_arguments
 
@@ -25,7 +25,7 @@ class LocalObject(Generic[T]):
 
     Arguments and results are serialized as they would be for replication, so a value that is not
     serializable fails here too. Exceptions from a method body propagate unchanged, with their
-    traceback.
+    traceback. In a strict class, the command is then undone.
     """
 
     def __init__(self, machine: T, *, time: float = 0.0, version: int | None = None) -> None:
@@ -43,6 +43,8 @@ class LocalObject(Generic[T]):
         self.index = 0
         """The log index of the last command."""
         self._version: int | None = None
+        if machine._trioraft_is_strict:
+            begin_journal(machine)
         if version is not None or machine._trioraft_migrations.steps:
             self.upgrade(version)
 

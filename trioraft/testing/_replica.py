@@ -29,6 +29,7 @@ from ..replicated import (
     Call,
     Method,
     Replicated,
+    begin_journal,
     calls_of,
     digest_attributes,
     freeze_attributes,
@@ -177,12 +178,15 @@ def make_object(kind: type[Replicated], *, reverse: bool) -> Replicated:
         reverse: make a database return rows in reverse order for queries without ORDER BY.
     """
     if not issubclass(kind, ReplicatedDatabase):
-        return kind()
-    machine = kind(tempfile.mkdtemp())
-    machine.stored_index()
+        machine = kind()
+        if kind._trioraft_is_strict:
+            begin_journal(machine)
+        return machine
+    database = kind(tempfile.mkdtemp())
+    database.stored_index()
     if reverse:
-        machine._trioraft_database.writer.execute("PRAGMA reverse_unordered_selects = ON")
-    return machine
+        database._trioraft_database.writer.execute("PRAGMA reverse_unordered_selects = ON")
+    return database
 
 
 def digest_state(machine: Replicated, index: int) -> dict[str, bytes]:

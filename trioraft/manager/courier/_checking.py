@@ -22,11 +22,20 @@ class Checker:
 
     async def resolve(self, deferred: bytes) -> bytes | MessageFailure:
         """Return the encoded command for a deferred call."""
+        await self._begin_strict()  # if it raises, the call waits for the feature level
         return await self._admit(lambda: resolve(self._machine, deferred))
 
     async def check_step(self, step: bytes) -> bytes | MessageFailure:
         """Return a step of a transaction, if this group can run it."""
+        try:
+            await self._begin_strict()
+        except VersionError as error:
+            return MessageFailure.of(error)
         return await self._admit(lambda: CallCodec().decode(step))
+
+    async def _begin_strict(self) -> None:
+        calls = calls_of(self._machine)
+        await calls.caller.begin_strict(calls.check("upgrade"))
 
     async def _admit(self, build: Callable[[], Call | MessageFailure]) -> bytes | MessageFailure:
         found = await self._attempt(build)

@@ -27,6 +27,7 @@ def describe_object(parts: NodeParts, group_id: GroupId) -> dict[str, Any]:
         "class": type(machine).__name__,
         "version": machine.version_in_use,
         "feature_level": calls_of(machine).level,
+        "is_strict": calls_of(machine).is_strict,
         "leader": group.leader,
         "trouble": None if group.leader is not None else group.explain(),
         "members": {node_id: addresses.get(node_id, "") for node_id in driver_of(group).members()},
@@ -42,14 +43,15 @@ async def current_object(parts: NodeParts, group_id: GroupId) -> dict[str, Any]:
 
 
 async def code_versions(parts: NodeParts, group_id: GroupId) -> dict[str, Any] | None:
-    """Return the version in use, and the newest one in the code of each member. None: the group is
-    not a replicated object.
+    """Return the version in use, and the newest one in the code of each member, and whether an
+    upgrade on this node would make the group strict. None: the group is not a replicated object.
     """
     group = parts.replicas.get(group_id)
     if not isinstance(group.machine, Replicated):
         return None
     members = await driver_of(group).code_versions()
-    return {"in_use": group.machine.version_in_use, "members": members}
+    found = {"in_use": group.machine.version_in_use, "members": members}
+    return found | {"lacks_strictness": True} if calls_of(group.machine).lacks_strictness else found
 
 
 async def upgrade(parts: NodeParts, group_id: GroupId, force: bool = False) -> int:

@@ -19,16 +19,18 @@ import attrs
 import trio
 
 from ..._errors import (
+    BusyError,
     ConfigError,
     EntryTooLargeError,
     GroupNotFoundError,
     NotAllowedError,
+    OutcomeUnknownError,
     UnknownMethodError,
     repr_of,
 )
 from ..._types import DIRECTORY, GroupKey, NodeId
 from ...group import RaftGroup, driver_of
-from ...replicated import check_call
+from ...replicated import calls_of, check_call
 from ...sessions import (
     OWNERS_LEVEL,
     QueryWaiter,
@@ -51,6 +53,9 @@ from ._methods import METHODS, Method
 
 _REPORTS: Final = frozenset({"status", "groups", "nodes", "backup-keep"})
 """The methods that can be relayed although they are not about one group."""
+
+_STRICT_SECONDS: Final = 10.0
+"""How long a client's request waits for a new group to become strict, before it is retried."""
 
 _REQUEST_RIGHTS: Final[dict[RequestKind, Right]] = {
     RequestKind.SESSION: "command",
@@ -198,8 +203,32 @@ class NodeService:
             group, payload = self._find(caller, request)
         except Exception as error:  # noqa: BLE001  # the user's factory may raise anything
             reply.fail(error)
+            return
+        calls = calls_of(object_of(group))
+        if calls.lacks_strictness and calls.is_new and request.kind is RequestKind.SESSION:
+            driver_of(group).start_soon(self._ask_when_strict, caller, request, reply)
         else:
             driver_of(group).submit(request.kind, payload, reply)
+
+    async def _ask_when_strict(self, caller: Caller, request: Ask, reply: Reply) -> None:
+        """Make a new group of a strict class strict, and then submit a client's request."""
+        failure: Exception | None = BusyError("the new group is not strict yet: retry")
+        try:
+            group, _ = self._find(caller, request)
+            calls = calls_of(object_of(group))
+            with trio.move_on_after(_STRICT_SECONDS):
+                await group.read_barrier()  # fails without a leader, so the client looks for one
+                await calls.caller.begin_strict(calls.check("upgrade"))
+                group, payload = self._find(caller, request)
+                driver_of(group).submit(request.kind, payload, reply)
+                failure = None
+        except OutcomeUnknownError:
+            pass  # it concerns the node's own entry
+        except Exception as error:  # noqa: BLE001  # it would stop the group
+            failure = error
+        finally:
+            if failure is not None:
+                reply.fail(failure)
 
     def _check_ask(self, caller: Caller, request: Ask) -> None:
         """Check that the client may send a request of this kind to its group."""

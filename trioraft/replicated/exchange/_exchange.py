@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final
 
@@ -129,16 +130,17 @@ class Exchange:
         self._writable()[1].cancel(name)
 
     def _writable(self) -> tuple[Channels, Timers]:
-        """Return what the running body changes. A trial or a migration may be undone, so it gets a
-        *draft*, which nothing else can see.
+        """Return what the running body changes. A trial, a migration or a strict command may be
+        undone, so it gets a *draft*, which nothing else can see.
         """
-        if not (self.transactions.is_trial or self._machine._trioraft.migrating_from):
+        calls = self._machine._trioraft
+        if not (self.transactions.is_trial or calls.migrating_from or calls.journal):
             return self.channels, self.timers
         self._draft = self._draft or (self.channels.copy(), self.timers.copy())
         return self._draft
 
     def end_draft(self, *, is_kept: bool) -> None:
-        """Keep or drop the messages and timers of a trial or a migration."""
+        """Keep or drop the messages and timers of a draft."""
         draft, self._draft = self._draft, None
         if is_kept and draft is not None:
             vars(self.channels).update(vars(draft[0]))
@@ -147,6 +149,8 @@ class Exchange:
     def _note(self, commands: dict[str, None], command: str) -> None:
         if self._draft is None:
             commands[command] = None
+        elif (calls := self._machine._trioraft).journal and not calls.migrating_from:
+            calls.journal.on_keep.append(partial(commands.setdefault, command))
 
     def _check_room(self, what: str, load: float) -> None:
         if load >= 3 and not self.transactions.is_committing:  # a commit must match its trial

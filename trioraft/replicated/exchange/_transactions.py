@@ -25,8 +25,8 @@ from ...wire import decode_value, encode_value
 from .._checking import BYTES_MAX
 from .._methods import QUERY_STEP, CallCodec
 from .._results import encode_library_error, is_result, is_success
-from .._state import read_attributes, write_attributes
-from ..values import SortedDict, freeze_attributes
+from .._state import library_attributes, read_attributes, write_attributes
+from ..values import EXACT_LEVEL, Copier, SortedDict, freeze_attributes
 from ._channels import LIBRARY, LIBRARY_MESSAGES_MAX, key_of
 
 if TYPE_CHECKING:
@@ -347,9 +347,15 @@ def _aborted(reason: str) -> bytes:
 
 
 def _save(machine: Replicated) -> Callable[[], None]:
-    """Copy the state as a snapshot does, and return a function that puts the copy in its place."""
+    """Prepare a trial, and return a function that undoes it."""
+    calls = machine._trioraft
+    if calls.journal is not None:
+        calls.journal.begin()
+        return partial(calls.journal.end, is_kept=False)
     if machine._trioraft_saves_attributes():
-        frozen = freeze_attributes(read_attributes(machine), type(machine).__name__)
+        copier = Copier.for_trial() if calls.level >= EXACT_LEVEL else None
+        kind, attributes = type(machine), read_attributes(machine)
+        frozen = freeze_attributes(attributes, kind.__name__, copier, library_attributes(kind))
         return partial(write_attributes, machine, frozen)
     records = [encode_value(record) for record in machine.save()]
     return lambda: machine.load(map(decode_value, records))

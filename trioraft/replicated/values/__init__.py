@@ -43,7 +43,12 @@ from ._finished import (
     pack_finished as pack_finished,
     unpack_finished as unpack_finished,
 )
-from ._freezing import freeze_attributes as freeze_attributes
+from ._freezing import (
+    EXACT_LEVEL as EXACT_LEVEL,
+    IMMUTABLE as IMMUTABLE,
+    Copier as Copier,
+    freeze_attributes as freeze_attributes,
+)
 from ._limits import (
     DEPTH_MAX as DEPTH_MAX,
     STORED_DEPTH_MAX as STORED_DEPTH_MAX,
@@ -72,6 +77,7 @@ from ._values import (
     TUPLE as TUPLE,
     UNCHANGING as UNCHANGING,
     SortedDict as SortedDict,
+    StateDict as StateDict,
     check_depth as check_depth,
     is_scalar as is_scalar,
     logical_size as logical_size,

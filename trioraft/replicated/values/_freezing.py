@@ -1,97 +1,199 @@
-"""Point-in-time copies of a replicated object's state, for snapshots and digests.
+"""Copies of a replicated object's state, for snapshots, digests, trials and the undo journal.
 
-- A mutable value must not be referenced twice. A restored replica would have two independent
-  copies, and would diverge.
-- Packing a large state is slow, so it runs in a thread, after `freeze` has copied what is mutable.
-  Freezing blocks the event loop at every snapshot and every replica comparison. A dict is copied
-  key by key, and a `SortedDict` leaf by leaf.
+A mutable value must not be referenced twice. A restored replica would have two independent copies,
+and would diverge. Outside strict groups, that is not checked for *hidden* values: those in a
+`SortedDict`, members of sets, and keys. Programs may share them as long as they never change them.
 """
 
 from __future__ import annotations
 
 import copy
 from collections import Counter, OrderedDict, deque
+from collections.abc import Collection
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import lru_cache
-from typing import Any, Final
+from functools import lru_cache, partial
+from operator import is_
+from typing import Any, Final, Self
 from uuid import UUID
 
-from ..._errors import WireError
-from ._conversion import Converter, Custom, Instance, Unsupported, converter_for
-from ._conversion._pydantic import is_model
+from ..._errors import WireError, full_name
+from ._conversion import Anything, Converter, Custom, Instance, Unsupported, converter_for
+from ._conversion._pydantic import UNSET, is_model
 from ._instances import is_frozen, read_details, read_fields, rebuild
 from ._limits import STORED_DEPTH_MAX
-from ._values import (
-    UNCHANGING,
-    SortedDict,
-)
+from ._values import UNCHANGING, SortedDict, StateDict
 
-_IMMUTABLE: Final = UNCHANGING | {Decimal, UUID, date, datetime, time, timedelta}
+IMMUTABLE: Final = UNCHANGING | {Decimal, UUID, date, datetime, time, timedelta}
+"""Common types whose values need no copy."""
 
-
-def freeze(value: Any, where: str, seen: set[int], depth: int = STORED_DEPTH_MAX) -> Any:
-    """Copy what is mutable in a value. Unsupported values are left for packing to reject.
-
-    Args:
-        seen: the `id` of every mutable value visited so far.
-
-    Raises:
-        WireError: a mutable value is referenced twice. The message starts with `where`.
-    """
-    # NB: a large state is mostly scalars in one dict. For that case, the event loop pays only for
-    # one type scan and one `dict.copy`.
-    kind = type(value)
-    if kind is dict or kind is list:
-        if id(value) in seen:
-            raise _shared(value, where)
-        seen.add(id(value))
-    if kind is dict:
-        if depth == 0 or _IMMUTABLE.issuperset(map(type, value.values())):
-            return value.copy()
-        return {key: freeze(item, where, seen, depth - 1) for key, item in value.items()}
-    if kind is list or kind is tuple:
-        if depth == 0 or _IMMUTABLE.issuperset(map(type, value)):
-            return value if kind is tuple else value.copy()
-        return kind([freeze(item, where, seen, depth - 1) for item in value])
-    if kind in _IMMUTABLE or depth == 0:
-        return value
-    return value.copy() if kind is SortedDict else _freeze_typed(value, where, seen, depth - 1)
+EXACT_LEVEL: Final = 5
+"""The feature level from which the copy for a trial includes hidden values."""
 
 
-def _freeze_typed(value: Any, where: str, seen: set[int], depth: int) -> Any:
-    kind: type = type(value)
-    converter, is_mutable = _nature(kind)
-    if is_mutable:
-        if id(value) in seen:
-            raise _shared(value, where)
-        seen.add(id(value))
-    if isinstance(converter, Instance):
-        fields, details = read_fields(converter, value), read_details(converter, value)
-        if not (is_mutable or details) and all(map(_is_immutable, map(type, fields.values()))):
+class Copier:
+    """Copies what is mutable in values, and returns a value without such parts as it is."""
+
+    __slots__ = ("_copies", "_hidden", "_is_exact", "_seen")
+
+    def __init__(self, *, is_exact: bool, rejects_aliases: bool) -> None:
+        """
+        Args:
+            is_exact: reject an unsupported value. Otherwise it is left for packing to reject.
+            rejects_aliases: reject a mutable value that this copier has met before. Otherwise it
+                is copied once more.
+        """
+        self._is_exact = is_exact
+        self._seen: set[int] | None = set() if rejects_aliases else None
+        self._copies: dict[int, Any] | None = None
+        """The copies by the `id` of their originals, if aliases are to be kept."""
+        self._hidden: Copier | None = self
+        """The copier for hidden values, or None if the copy shares them with the original."""
+
+    @classmethod
+    def shallow(cls) -> Self:
+        """Return a copier that leaves out hidden values."""
+        copier = cls(is_exact=False, rejects_aliases=True)
+        copier._hidden = None
+        return copier
+
+    @classmethod
+    def for_view(cls, *, is_exact: bool = False) -> Self:
+        """Return a copier whose copies are what a restore of a snapshot would give."""
+        copier = cls(is_exact=is_exact, rejects_aliases=True)
+        copier._hidden = cls(is_exact=is_exact, rejects_aliases=False)
+        return copier
+
+    @classmethod
+    def for_trial(cls) -> Self:
+        """Return a copier whose copies can take the place of the state."""
+        copier = cls(is_exact=True, rejects_aliases=True)
+        # Only a replica that has not restored a snapshot can have aliases among hidden values.
+        # Rejecting them would make it vote differently from the others.
+        copier._hidden = cls(is_exact=True, rejects_aliases=False)
+        copier._copies = copier._hidden._copies = {}
+        return copier
+
+    def visit(self, value: Any, where: str) -> None:
+        """Note a mutable value, and raise `WireError` if that makes it a rejected alias."""
+        if self._seen is not None:
+            if id(value) in self._seen:
+                kind = "dict" if isinstance(value, dict) else type(value).__name__
+                raise WireError(
+                    f"{where}: a {kind} that is in the state twice would be two after a restart:"
+                    " keep it in one place, and its key in the other"
+                )
+            self._seen.add(id(value))
+
+    def copy(self, value: Any, where: str, depth: int = STORED_DEPTH_MAX) -> Any:
+        """Return a copy of a value, which may be nested `depth` deep.
+
+        Raises:
+            WireError: it is rejected. The message starts with `where`.
+        """
+        kind: type = type(value)
+        if kind in IMMUTABLE:
             return value
-        fields = {name: freeze(item, where, seen, depth) for name, item in fields.items()}
-        # NB: a detail may be a temporary list, whose id is soon reused.
-        details = {name: freeze(item, where, set(), depth) for name, item in details.items()}
-        return rebuild(converter, fields, details)
-    if kind is set:
-        return value.copy()
-    if kind is deque:
-        return deque([freeze(item, where, seen, depth) for item in value], value.maxlen)
-    if kind is OrderedDict or kind is Counter:
-        return kind({key: freeze(item, where, seen, depth) for key, item in value.items()})
-    return copy.deepcopy(value) if isinstance(converter, Custom) else value
+        if depth == 0:
+            if self._hidden is not None:
+                raise WireError(
+                    f"{where}: nested more than {STORED_DEPTH_MAX} deep, or contains itself"
+                )
+            if kind is not dict and kind is not list:
+                return value
+            self.visit(value, where)
+            return value.copy()
+        if kind is SortedDict and self._hidden is not self:
+            return value.copy() if self._hidden is None else self._hidden.copy(value, where, depth)
+        converter, is_mutable = _nature(kind)
+        if is_mutable:
+            self.visit(value, where)
+        if self._copies is None:
+            return self._copy(value, converter, where, depth - 1)
+        if id(value) not in self._copies:
+            # The original is kept as well, so that its id is not reused.
+            self._copies[id(value)] = self._copy(value, converter, where, depth - 1), value
+        return self._copies[id(value)][0]
+
+    def _copy(self, value: Any, converter: Converter | None, where: str, depth: int) -> Any:
+        if isinstance(converter, Instance):
+            return self._record(value, converter, where, depth)
+        if converter is None:
+            return self._container(value, where, depth)
+        if isinstance(converter, Custom):
+            return copy.deepcopy(value)
+        if self._is_exact and isinstance(converter, Anything) and not isinstance(value, Enum):
+            raise WireError(
+                f"{where}: the state cannot hold a {full_name(type(value))}: use a dict, a list, a"
+                " dataclass or another supported type, or call trioraft.register_type"
+            )
+        return value
+
+    def _container(self, value: Any, where: str, depth: int) -> Any:
+        kind = type(value)
+        if kind is list:
+            items = self._items(value, where, depth)
+            return value.copy() if items is value else items
+        if kind is tuple:
+            items = self._items(value, where, depth)
+            return value if items is value else tuple(items)
+        if kind is deque:
+            return deque(self._items(value, where, depth), value.maxlen)
+        if kind is SortedDict:
+            return value._copy_with(partial(self._items, where=where, depth=depth))
+        if kind is set or kind is frozenset:
+            return kind(self._hidden_items(value, where, depth))
+        # NB: a large state is mostly scalars in one dict, which takes two type scans and one copy.
+        old = value.values()
+        keys, items = self._hidden_items(value, where, depth), self._items(old, where, depth)
+        if keys is value and items is old:
+            return value.copy()
+        pairs = dict(zip(keys, items, strict=True))
+        return pairs if kind is dict or kind is StateDict else kind(pairs)
+
+    def _items(self, items: Collection[Any], where: str, depth: int) -> Any:
+        """Return a list of copies, or `items` itself if none of them has a mutable part."""
+        if IMMUTABLE.issuperset(map(type, items)):
+            return items
+        copies = [self.copy(item, where, depth) for item in items]
+        return items if all(map(is_, copies, items)) else copies
+
+    def _hidden_items(self, items: Collection[Any], where: str, depth: int) -> Any:
+        return items if self._hidden is None else self._hidden._items(items, where, depth)
+
+    def _record(self, value: Any, record: Instance, where: str, depth: int) -> Any:
+        fields, details = read_fields(record, value), read_details(record, value)
+        is_same = self._copy_values(fields, where, depth)
+        if details:
+            unset = {UNSET: details.pop(UNSET)} if UNSET in details else {}  # a temporary list
+            for name, item in details.items():
+                details[name] = (self._hidden or self.shallow()).copy(item, where, depth)
+                is_same &= details[name] is item
+            details |= unset
+        return (
+            value if is_same and not _nature(record.kind)[1] else rebuild(record, fields, details)
+        )
+
+    def _copy_values(self, fields: dict[str, Any], where: str, depth: int) -> bool:
+        """Replace the values by their copies, and return whether none has changed."""
+        is_same = True
+        for name, item in fields.items():
+            if type(item) not in IMMUTABLE and (twin := self.copy(item, where, depth)) is not item:
+                fields[name], is_same = twin, False
+        return is_same
+
+
+_MUTABLE_CONTAINERS: Final = (dict, StateDict, SortedDict, OrderedDict, Counter, list, set, deque)
 
 
 @lru_cache(maxsize=1024)
-def _is_immutable(kind: type) -> bool:
-    return kind in _IMMUTABLE or issubclass(kind, Enum)
-
-
-@lru_cache(maxsize=1024)
-def _nature(kind: type) -> tuple[Converter, bool]:
-    """Return the converter for a class, and whether its instances are known to be mutable."""
+def _nature(kind: type) -> tuple[Converter | None, bool]:
+    """Return the converter for a class, or None for a container, and whether its instances are
+    known to be mutable.
+    """
+    if kind in (*_MUTABLE_CONTAINERS, tuple, frozenset):
+        return None, kind in _MUTABLE_CONTAINERS
     converter = converter_for(kind)
     if isinstance(converter, Unsupported) and not is_model(kind):
         # A registered type covers its subclasses, as `Path` does.
@@ -103,19 +205,25 @@ def _nature(kind: type) -> tuple[Converter, bool]:
     return converter, not is_hashable and not isinstance(converter, Unsupported)
 
 
-def _shared(value: Any, where: str) -> WireError:
-    text = f"a {type(value).__name__} that is in the state twice would be two after a restart"
-    return WireError(f"{where}: {text}: keep it in one place, and its key in the other")
-
-
-def freeze_attributes(attributes: dict[str, Any], owner: str) -> dict[str, Any]:
+def freeze_attributes(
+    attributes: dict[str, Any],
+    owner: str,
+    copier: Copier | None = None,
+    constant: Collection[str] = (),
+) -> dict[str, Any]:
     """Return a point-in-time copy of a state.
 
+    Args:
+        copier: by default, `Copier.shallow`.
+        constant: the attributes whose hidden values are never changed in place.
+
     Raises:
-        WireError: a mutable value is referenced twice. The message names the attribute.
+        WireError: the copier rejects a value. The message names the attribute.
     """
-    seen: set[int] = set()
+    shallow = Copier.shallow()
     return {
-        name: freeze(value, f"attribute {name!r} of {owner}", seen)
+        name: (shallow if name in constant else copier or shallow).copy(
+            value, f"attribute {name!r} of {owner}"
+        )
         for name, value in attributes.items()
     }

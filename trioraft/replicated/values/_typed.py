@@ -33,7 +33,7 @@ from ._conversion import ANYTHING, Choice, Converter, Field, Instance, MisfitErr
 from ._conversion._converter import Walk, show
 from ._instances import construct, note_missing, read_details, read_fields, rebuild
 from ._limits import STORED_DEPTH_MAX
-from ._values import LIST, SORTED, TUPLE, SortedDict, is_scalar, pack, unpack
+from ._values import LIST, SORTED, TUPLE, SortedDict, StateDict, is_scalar, pack, unpack
 
 TYPED_LEVEL: Final = 2
 """The feature level that introduced typed values."""
@@ -119,7 +119,7 @@ class Packer:
     def _pack(self, value: Any, place: Place, depth: int) -> Any:
         if is_scalar(value):
             return value
-        kind = type(value)
+        kind = dict if type(value) is StateDict else type(value)
         if depth >= self._depth_max:
             raise MisfitError(f"nested more than {self._depth_max} deep, or contains itself")
         depth += 1

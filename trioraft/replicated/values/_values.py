@@ -14,7 +14,7 @@ keys costs as much as a dict of a thousand.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterable, Iterator, MutableMapping
+from collections.abc import Callable, Collection, Iterable, Iterator, MutableMapping
 from itertools import chain
 from typing import Any, Final, Generic, Self, TypeVar, overload
 
@@ -32,21 +32,37 @@ LEAF_MAX: Final = 512
 class _Leaf(Generic[K, V]):
     """A run of consecutive keys, and their values."""
 
-    __slots__ = ("keys", "values")
+    __slots__ = ("is_constant", "keys", "values")
 
     def __init__(self, keys: list[K], values: list[V]) -> None:
         self.keys, self.values = keys, values
+        self.is_constant = False
+        """Whether the values are known to have no mutable parts. Only a shared leaf sets this."""
+
+
+class StateDict(dict[Any, Any]):
+    """A top-level dict of a strict object. It is a dict in all respects, with slots for the undo
+    journal.
+    """
+
+    __slots__ = ("_changes", "_history")
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._changes: Any = None
+        self._history: list[Any] | None = None
+        """The keys at some moment, and then each key that was removed or added. It restores their
+        order after an undone delete. Only a delete starts it.
+        """
 
 
 class SortedDict(MutableMapping[K, V]):
     """A dict sorted by key, with all keys strings or all keys integers. Use it for large attributes
-    of a replicated object: it is copy-on-write, so a snapshot copies it almost instantly.
-
-    **Never mutate a stored value.** Replace it instead, or a snapshot may capture a state that
-    never existed.
+    of a replicated object: it is copy-on-write, so a snapshot copies it almost instantly. Outside a
+    strict group, that holds only for immutable values: a snapshot or a trial copies the others.
     """
 
-    __slots__ = ("_bounds", "_bytes", "_leaves", "_length", "_own")
+    __slots__ = ("_bounds", "_bytes", "_changes", "_leaves", "_length", "_own")
 
     def __init__(self, items: Iterable[tuple[K, V]] = ()) -> None:
         """
@@ -70,6 +86,8 @@ class SortedDict(MutableMapping[K, V]):
         """The leaves that are not shared with a copy."""
         self._bytes: int | None = None
         """The `logical_size` of all keys and values. Maintained once it has been requested."""
+        self._changes: Any = None
+        """For the undo journal of a strict object."""
 
     def copy(self) -> Self:
         """Return an independent copy. Values are shared."""
@@ -177,6 +195,22 @@ class SortedDict(MutableMapping[K, V]):
     def __len__(self) -> int:
         return self._length
 
+    def _copy_with(self, copy_values: Callable[[list[V]], list[V]]) -> Self:
+        """Return a copy whose values are copied too, leaf by leaf.
+
+        Args:
+            copy_values: returns its argument itself if no value has a mutable part.
+        """
+        twin = self.copy()
+        for number, leaf in enumerate(twin._leaves):
+            if leaf.is_constant:
+                continue
+            if (values := copy_values(leaf.values)) is leaf.values:
+                leaf.is_constant = True
+            else:
+                twin._leaves[number] = _Leaf(leaf.keys, values)
+        return twin
+
     def _is_copy_of(self, other: Self) -> bool:
         """Whether this is a `copy` of `other`, and neither has been written to since."""
         return self._leaves == other._leaves
@@ -261,7 +295,7 @@ def pack(value: Any, where: str, depth_max: int = DEPTH_MAX, depth: int = 0) -> 
             else:
                 packed.append(pack(item, where, depth_max, depth))
         return packed
-    if kind is dict:
+    if kind is dict or kind is StateDict:
         check_keys(value, where)
         if _are_scalars(value.values()):
             return value.copy()

@@ -1,0 +1,209 @@
+"""The undo journal of a strict group, for failed commands, trials and snapshot views.
+
+A command never changes a stored value in place. When it first uses an attribute, it gets a copy. A
+top-level `dict` or `SortedDict` does the same for each of its values (`_journaled`). So:
+
+- To undo a command, the journal puts the originals back.
+- A shallow copy of the state is a point-in-time view.
+- When a body returns, what it has touched is *settled*: checked, and copied once more. No value is
+  then in the state twice, and nothing outside the state refers to it.
+
+Uses of attributes are seen by a ``__getattribute__`` that is added to the class when its first
+group becomes strict, so that other classes pay nothing.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from types import MethodType
+from typing import TYPE_CHECKING, Any, Final
+
+from ._journaled import SEPARATING, Changes, has_constant_keys
+from ._state import read_attributes, write_attributes
+from .values import IMMUTABLE, Copier, SortedDict, StateDict
+
+if TYPE_CHECKING:
+    from ._methods import Body
+    from ._replicated import Replicated
+
+_NOT_COPIED: Final = IMMUTABLE | {MethodType}
+_NOTHING: Final[dict[str, Any]] = {}
+
+
+class Journal:
+    """Records what commands do to one object, from `begin` to `end`."""
+
+    __slots__ = (
+        *("_before", "_changes", "_machine", "_open", "_owner", "_stored", "_thread"),
+        "on_keep",
+    )
+
+    def __init__(self, machine: Replicated) -> None:
+        _intercept(type(machine))
+        self._machine, self._owner = machine, type(machine).__name__
+        self._before: dict[str, Any] | None = None
+        """The attributes at `begin`."""
+        self._stored = _NOTHING
+        """The attributes that the running body has not used yet."""
+        self._changes: dict[int, Changes] = {}
+        """By the `id` of the container."""
+        self._open: list[Changes] = []
+        self._thread = 0
+        """The thread of the running body, or 0."""
+        self.on_keep: list[Callable[[], None]] = []
+        """Effects of the running command outside the state, which wait until it has succeeded."""
+
+    @property
+    def is_recording(self) -> bool:
+        """Whether the caller is a body that may be undone."""
+        return self._thread == threading.get_ident()
+
+    def begin(self) -> None:
+        """Start a trial. The bodies until `end` are kept or undone together."""
+        self._before = read_attributes(self._machine)
+
+    def run(self, body: Body, arguments: dict[str, Any]) -> Any:
+        """Run the body of a command. Outside a trial, undo it if it raises.
+
+        Raises:
+            WireError: the body has left a value in the state that cannot be there.
+            BaseException: whatever the body raises.
+        """
+        machine = self._machine
+        calls, is_trial, is_kept = machine._trioraft, self._before is not None, False
+        exchange, self._stored = calls.exchange, read_attributes(machine)
+        if not is_trial:
+            self._before = self._stored.copy()
+        self._thread = threading.get_ident()
+        try:
+            result = body.run(machine, arguments)
+            self.settle()
+            is_kept = True
+        finally:
+            self._stop()
+            if not is_trial:
+                self.end(is_kept=is_kept)
+                if calls.exchange is not None:
+                    calls.exchange.end_draft(is_kept=is_kept)
+                if not is_kept:
+                    calls.exchange = exchange
+        return result
+
+    def use(self, name: str, value: Any) -> Any:
+        """Return what the caller gets for an attribute whose stored value is `value`."""
+        stored = self._stored
+        if name == "__dict__" and self.is_recording:  # it gives access to all attributes
+            for each in [*stored]:
+                if each in value and type(value[each]) not in IMMUTABLE:
+                    self.use(each, value[each])
+        if stored.get(name) is not value or not self.is_recording:
+            return value
+        where = self._where(name)
+        if type(value) is dict and has_constant_keys(value):
+            original, value = value, StateDict(value)
+            if self._before is not None and self._before.get(name) is original:
+                self._before[name] = value  # or each failed command would convert it again
+        if type(value) is StateDict or type(value) is SortedDict:
+            changes = self._changes.get(id(value)) or Changes(value, where)
+            self._changes[id(value)] = changes
+            self._open.append(changes)
+            changes.open()
+        else:
+            value = SEPARATING.copy(value, where)
+        self._put(name, value)
+        del stored[name]
+        return value
+
+    def _where(self, name: str) -> str:
+        return f"attribute {name!r} of {self._owner}"
+
+    def _put(self, name: str, value: Any) -> None:
+        """Set an attribute without the class's `__setattr__` or properties."""
+        attributes = object.__getattribute__(self._machine, "__dict__")
+        if name in attributes:
+            attributes[name] = value
+        else:
+            object.__setattr__(self._machine, name, value)
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Let the library read the containers that the running body has opened."""
+        for changes in self._open:
+            changes.close()
+        try:
+            yield
+        finally:
+            for changes in self._open:
+                changes.open()
+
+    def _stop(self) -> None:
+        self._stored, self._thread = _NOTHING, 0
+        while self._open:
+            self._open.pop().close()
+
+    def settle(self) -> None:
+        """Stop recording, and check and copy what the running body has touched.
+
+        Raises:
+            WireError: see `run`.
+        """
+        if not self._thread:
+            return
+        unused = self._stored
+        self._stop()
+        copier = Copier(is_exact=True, rejects_aliases=True)
+        for name, value in read_attributes(self._machine).items():
+            if type(value) in IMMUTABLE or unused.get(name) is value:
+                continue
+            changes, where = self._changes.get(id(value)), self._where(name)
+            if changes is not None and changes.backup is None:
+                copier.visit(value, where)
+                changes.settle(copier, where)
+            else:
+                self._put(name, copier.copy(value, where))
+
+    def end(self, *, is_kept: bool) -> None:
+        """Keep or undo all changes to attributes since `begin`. Without any, do nothing."""
+        self._stop()
+        before, self._before = self._before, None
+        for changes in self._changes.values():
+            if is_kept:
+                changes.keep()
+            else:
+                changes.undo()
+        self._changes.clear()
+        if before is not None and not is_kept:
+            write_attributes(self._machine, before)
+        effects, self.on_keep = self.on_keep, []
+        for effect in effects if is_kept else ():
+            effect()
+
+
+def view_of(attributes: dict[str, Any]) -> dict[str, Any]:
+    """Return a point-in-time view of the attributes of a strict object."""
+    return {
+        name: value.copy() if type(value) in (StateDict, SortedDict) else value
+        for name, value in attributes.items()
+    }
+
+
+def _intercept(kind: type[Replicated]) -> None:
+    """Let the journal of each strict object of a class see the uses of its attributes."""
+    inner = kind.__getattribute__
+    if hasattr(inner, "_trioraft_intercepts"):
+        return
+
+    def get_attribute(machine: Replicated, name: str) -> Any:
+        value = inner(machine, name)
+        if name == "_trioraft" or type(value) in _NOT_COPIED:
+            return value
+        try:
+            journal = inner(machine, "_trioraft").journal
+        except AttributeError:  # a `__setattr__` runs during `__new__`
+            return value
+        return value if journal is None or not journal._thread else journal.use(name, value)
+
+    vars(get_attribute)["_trioraft_intercepts"] = True
+    type.__setattr__(kind, "__getattribute__", get_attribute)

@@ -1,0 +1,289 @@
+"""The classes that a top-level `dict` or `SortedDict` has while a strict command uses it.
+
+The command gets a copy of each mutable value that it reads, and the original goes into `Changes`.
+Originals are never mutated, so a shallow copy of the container is a point-in-time view.
+
+The container is the attribute itself, whose ``__class__`` is switched for the time of the command.
+So C code that reads a dict's storage, as `json.dumps` does, sees the right items, and queries pay
+nothing. C code that copies a dict, as ``{**items}`` does, calls the methods below because
+`__iter__` is overridden.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import ItemsView, Iterator, ValuesView
+from typing import Any, ClassVar, Final, Self
+
+from .values import IMMUTABLE, STORED_DEPTH_MAX, Copier, SortedDict, StateDict
+
+_ABSENT: Final = object()
+
+SEPARATING: Final = Copier(is_exact=False, rejects_aliases=False)
+"""Copies values for a command. It splits aliases as a snapshot does, so that a restored replica
+behaves like one that has replayed the log.
+"""
+
+
+def has_constant_keys(keys: Any) -> bool:
+    """Whether no key can be changed in place."""
+    return all(type(key) in IMMUTABLE or SEPARATING.copy(key, "a key") is key for key in keys)
+
+
+class Changes:
+    """What a command, or the steps of a trial, have done to one container."""
+
+    __slots__ = (
+        *("backup", "container", "deleted", "fresh", "kind", "mark", "old", "resizes"),
+        *("thread", "where"),
+    )
+
+    def __init__(self, container: Any, where: str) -> None:
+        self.container, self.kind, self.where = container, type(container), where
+        self.thread = 0
+        self.old: dict[Any, Any] = {}
+        """The original value of each key that was written, or `_ABSENT`."""
+        self.fresh: dict[Any, None] = {}
+        """The keys whose values belong to the running command."""
+        self.resizes = 0
+        """How many keys were added or removed."""
+        self.deleted: dict[Any, None] = {}
+        """The keys that were removed. Those of a `SortedDict` are as it had them: 1, not 1.0."""
+        self.backup: dict[Any, Any] | None = None
+        """The items before the first mutable key was added, which may not be found again."""
+        history = getattr(container, "_history", None)
+        self.mark = 0 if history is None else len(history)
+        """The original length of `StateDict._history`."""
+
+    def open(self) -> None:
+        """Start to record, for a command in this thread."""
+        self.thread, self.container._changes = threading.get_ident(), self
+        self.container.__class__ = JournaledDict if self.kind is StateDict else JournaledSortedDict
+
+    def close(self) -> None:
+        self.container.__class__ = self.kind
+        self.container._changes = None
+
+    def settle(self, copier: Copier, where: str) -> None:
+        """Replace the values that the command had by checked copies. Call it after `close`."""
+        container = self.container
+        for key in self.fresh:
+            if type(key) not in IMMUTABLE and key in container:
+                copier.copy(key, where)  # rejects an unsupported one
+            if type(value := container.get(key)) not in IMMUTABLE:
+                container[key] = copier.copy(value, where, STORED_DEPTH_MAX - 1)
+        self.fresh.clear()
+
+    def keep(self) -> None:
+        history = getattr(self.container, "_history", None)
+        if history is not None and len(history) > 2 * len(self.container) + 16:
+            self.container._history = None
+
+    def undo(self) -> None:
+        container = self.container
+        if self.backup is not None:
+            container.clear()
+            container.update(self.backup)
+        for key in self.deleted if self.kind is SortedDict else ():
+            container.pop(key, None)
+            container[key] = None
+        for key, value in self.old.items():
+            if value is _ABSENT:
+                container.pop(key, None)
+            else:
+                container[key] = value
+        if (history := getattr(container, "_history", None)) is None:
+            return
+        del history[self.mark :]
+        if self.deleted:  # such a key is now at the end, and may be an equal of the original
+            order: dict[Any, Any] = {}
+            for key in history:
+                if order.pop(key, _ABSENT) is _ABSENT:
+                    order[key] = None
+            order.update(container)
+            if len(order) != len(container):  # a test has deleted keys outside a command
+                order = {key: value for key, value in order.items() if key in container}
+            container.clear()
+            container.update(order)
+            container._history = None
+
+
+class _Journaled:
+    """The methods that both containers share."""
+
+    __slots__ = ()
+
+    _plain: ClassVar[Any]
+    _changes: Any
+    """The `Changes`. None for an iterator or another thread that outlives the command."""
+
+    def __new__(cls, *args: Any, **kwargs: Any) -> Any:
+        """Return an ordinary container, for code such as ``type(items)(pairs)``."""
+        return cls._plain(*args, **kwargs)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return self._plain, ([*self.items()],)
+
+    def __getitem__(self, key: Any) -> Any:
+        value, changes = self._plain.__getitem__(self, key), self._changes
+        if type(value) in IMMUTABLE or changes is None or key in changes.fresh:
+            return value
+        if changes.thread != threading.get_ident():  # not the command
+            return value
+        twin = SEPARATING.copy(value, changes.where)
+        if twin is not value:
+            changes.old.setdefault(key, value)
+            changes.fresh[key] = None
+            self._plain.__setitem__(self, key, twin)
+        return twin
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        changes = self._changes
+        try:
+            old = self._plain.__getitem__(self, key)
+        except KeyError:
+            old = _ABSENT
+        changes.old.setdefault(key, old)
+        if old is _ABSENT:
+            changes.resizes += 1
+            self._before_adding(key)
+        changes.fresh[key] = None
+        self._plain.__setitem__(self, key, value)
+
+    def __delitem__(self, key: Any) -> None:
+        changes, old = self._changes, self._plain.__getitem__(self, key)
+        self._before_deleting(key)
+        changes.old.setdefault(key, old)
+        changes.resizes += 1
+        self._plain.__delitem__(self, key)
+
+    def _before_adding(self, key: Any) -> None:
+        pass
+
+    def _before_deleting(self, key: Any) -> None:
+        raise NotImplementedError
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._unchanged(self._plain.__iter__(self))
+
+    def _unchanged(self, keys: Iterator[Any]) -> Iterator[Any]:
+        """Fail if keys are added or removed during an iteration. What it would yield depends on
+        the layout of the container, which differs between replicas.
+        """
+        if (changes := self._changes) is None:
+            yield from keys
+            return
+        resizes = changes.resizes
+        for key in keys:
+            yield key
+            if changes.resizes != resizes:
+                raise RuntimeError(
+                    f"{changes.where} changed size during iteration: iterate over a list of its"
+                    " keys"
+                )
+
+    def values(self) -> Any:
+        return _Values(self)  # type: ignore[arg-type]  # both subclasses are mappings
+
+    def items(self) -> Any:
+        return _Items(self)  # type: ignore[arg-type]  # as above
+
+    def copy(self) -> Any:
+        return self._plain(self.items())
+
+
+class _Values(ValuesView[Any]):
+    __slots__ = ()
+    _mapping: Any
+
+    def __reversed__(self) -> Iterator[Any]:
+        return map(self._mapping.__getitem__, reversed(self._mapping))
+
+
+class _Items(ItemsView[Any, Any]):
+    __slots__ = ()
+    _mapping: Any
+
+    def __reversed__(self) -> Iterator[Any]:
+        return ((key, self._mapping[key]) for key in reversed(self._mapping))
+
+
+class JournaledDict(_Journaled, StateDict):
+    __slots__ = ()
+
+    _plain = dict
+
+    def _before_adding(self, key: Any) -> None:
+        changes = self._changes
+        if changes.backup is None and not has_constant_keys((key,)):
+            changes.backup = dict(dict.items(self))
+        if self._history is not None:
+            self._history.append(key)
+
+    def _before_deleting(self, key: Any) -> None:
+        changes = self._changes
+        if self._history is None:
+            # Nothing was deleted yet, so the keys that were added are the last ones.
+            self._history, changes.mark = [*dict.keys(self)], len(self) - changes.resizes
+        self._history.append(key)
+        changes.deleted[key] = None
+
+    def get(self, key: Any, default: Any = None, /) -> Any:
+        return self[key] if key in self else default  # noqa: SIM401  # this is `get`
+
+    def setdefault(self, key: Any, default: Any = None, /) -> Any:
+        if key not in self:
+            self[key] = default
+        return self[key]
+
+    def pop(self, key: Any, default: Any = _ABSENT, /) -> Any:
+        if key not in self and default is not _ABSENT:
+            return default
+        value = self[key]
+        del self[key]
+        return value
+
+    def popitem(self) -> tuple[Any, Any]:
+        if not self:
+            raise KeyError("popitem(): dictionary is empty")
+        key = next(reversed(self))
+        return key, self.pop(key)
+
+    def clear(self) -> None:
+        for key in [*dict.keys(self)]:
+            del self[key]
+
+    def update(self, *args: Any, **kwargs: Any) -> None:
+        for key, value in dict(*args, **kwargs).items():
+            self[key] = value
+
+    def __ior__(self, other: Any) -> Self:
+        self.update(other)
+        return self
+
+    def __or__(self, other: Any) -> Any:
+        return {**self, **other} if isinstance(other, dict) else NotImplemented
+
+
+class JournaledSortedDict(_Journaled, SortedDict[Any, Any]):
+    __slots__ = ()
+
+    _plain = SortedDict
+
+    def _before_deleting(self, key: Any) -> None:
+        self._changes.deleted.setdefault(next(SortedDict.items_from(self, key))[0])
+
+    def __contains__(self, key: Any) -> bool:
+        try:
+            SortedDict.__getitem__(self, key)
+        except KeyError:
+            return False
+        return True
+
+    def items_from(self, key: Any = None) -> Iterator[tuple[Any, Any]]:
+        keys = (each for each, _ in SortedDict.items_from(self, key))
+        return ((each, self[each]) for each in self._unchanged(keys))
+
+    def first(self) -> tuple[Any, Any] | None:
+        found = SortedDict.first(self)
+        return found and (found[0], self[found[0]])
