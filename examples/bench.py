@@ -15,6 +15,7 @@ Each scenario is a module in ``benchmarks/``:
 - ``clients``: writes from client processes, compared with the leader's process and with etcd;
 - ``objects``: calls of maps, locks and queues, and the cost of waiters, as a Markdown table;
 - ``transactions``: rate and latency of transactions, on disjoint and on contended groups;
+- ``strict``: CPU time of commands, trials and snapshot views in strict and other groups;
 - ``variants``: write throughput with other Pythons, and without each of several optimizations.
 
 ``--peers`` runs ``objects`` beside etcd and NATS, compares raw proposals with other systems, and

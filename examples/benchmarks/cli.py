@@ -21,6 +21,7 @@ from benchmarks.objects.rows import sections
 from benchmarks.page import PARTS, Page
 from benchmarks.quic import run_quic
 from benchmarks.snapshot import run_snapshot
+from benchmarks.strict import run_strict
 from benchmarks.tls import run_tls
 from benchmarks.transactions import run_transactions
 from benchmarks.variants import run_variants
@@ -37,6 +38,7 @@ SCENARIOS = (
     "clients",
     "objects",
     "transactions",
+    "strict",
     "variants",
 )
 LIMITS = {
@@ -154,6 +156,8 @@ def run(given: argparse.Namespace, data_dir: Path) -> dict[str, Any]:
             return run_quic(given.seconds, data_dir)
         case "clients":
             return run_clients(given.seconds, data_dir)
+        case "strict":
+            return run_strict(given.seconds)
         case "transactions":
             return run_transactions(given.seconds, data_dir)
         case "variants":

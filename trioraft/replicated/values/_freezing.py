@@ -109,12 +109,12 @@ class Copier:
         converter, is_mutable = _nature(kind)
         if is_mutable:
             self.visit(value, where)
-        if self._copies is None:
+        if self._copies is None or kind is tuple:
             return self._copy(value, converter, where, depth - 1)
         if id(value) not in self._copies:
-            # The original is kept as well, so that its id is not reused.
-            self._copies[id(value)] = self._copy(value, converter, where, depth - 1), value
-        return self._copies[id(value)][0]
+            self._copies[id(value)] = self._copy(value, converter, where, depth - 1)
+            self._copies[-id(value)] = value  # so that its id is not reused
+        return self._copies[id(value)]
 
     def _copy(self, value: Any, converter: Converter | None, where: str, depth: int) -> Any:
         if isinstance(converter, Instance):
