@@ -49,7 +49,7 @@ from ._context import Host
 from ._inbox import Inbox
 from ._nursery import Nursery
 from ._parking import Parking
-from ._queries import SLOW_SECONDS, QueryRunner
+from ._queries import SLOW_SECONDS, QueryRunner, QueryThreads
 from ._startup import find_renumbered
 from ._views import ViewRequest, Views
 from .snapshots._restoring import defines, restore_machine
@@ -90,6 +90,11 @@ class ApplyThreads:
     limiter: trio.CapacityLimiter
     patience: float
     """How many seconds a stopping group waits for its thread before abandoning it."""
+    queries: QueryThreads = attrs.field(init=False)
+
+    @queries.default
+    def _make_query_threads(self) -> QueryThreads:
+        return QueryThreads(self.limiter.total_tokens)
 
 
 class Applier:
@@ -735,7 +740,7 @@ class Applier:
         if self._thread_scope is not None:
             self._thread_scope.deadline = trio.current_time() + self.threads.patience
         self._waiting.abandon_from(0, error)
-        self.queries.questions.fail(error)
+        self.queries.close(error)
         self.wake_parked()
 
 

@@ -49,7 +49,9 @@ class MultiRaftConfig:
     """The maximum number of pending forwarded requests per peer. Further ones raise `BusyError`."""
 
     apply_threads: int = attrs.field(default=40, validator=whole(1, 4096))
-    """The number of worker threads shared by all blocking state machines."""
+    """The number of worker threads shared by all blocking state machines. Queries that run
+    concurrently with commands (`StateMachine.query_stored`) have up to twice as many of their own.
+    """
 
     snapshot_threads: int = attrs.field(default=8, validator=whole(1, 4096))
     """The number of worker threads shared by all groups for snapshots. A hung state machine keeps

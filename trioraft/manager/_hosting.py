@@ -69,6 +69,7 @@ class Hosting:
         """Groups that are currently being opened or removed. Messages must not start them."""
         self.openings: Final = Openings(ring)
         self.resumption: Final = Resumption(given, self, self._classes.values())
+        self._scopes = set[trio.CancelScope]()
         self._unusable: dict[GroupId, Exception] = {}
         # The error of a caller's last attempt to open each group. Callers may retry.
         self._rejected: dict[GroupId, Exception] = {}
@@ -97,6 +98,8 @@ class Hosting:
         finally:
             self._nursery = None
             self.openings.close()
+            for scope in self._scopes:
+                scope.cancel()
             for group in list(self.running.values()):
                 group.close()
 
@@ -163,6 +166,17 @@ class Hosting:
         history = found.durable.outline.configurations
         configuration = history[-1][1] if history else found.record.configuration
         return configuration.members()
+
+    @contextmanager
+    def cancelled_at_stop(self, scope: trio.CancelScope) -> Iterator[None]:
+        """Cancel `scope`, which may be in a task of the application, when the node stops."""
+        if self.is_stopping:
+            scope.cancel()
+        self._scopes.add(scope)
+        try:
+            yield
+        finally:
+            self._scopes.remove(scope)
 
     @contextmanager
     def reserve(self, group_id: GroupId) -> Iterator[None]:

@@ -26,6 +26,7 @@ from .._types import NOTHING, EntryId, GroupId, GroupKey, Member, NodeId
 from ..client import PLACED_IDS
 from ..core import Configuration, GroupConfig
 from ..group import Driver, RaftGroup, defines
+from ..objects import ReplicatedDatabase
 from ..storage import EVERY_NUMBER, GroupRecord, MultiRaftStorage, RecoveredGroup
 from ._hosting import Hosting, check_machine
 from ._lease_promise import LeasePromise
@@ -46,6 +47,8 @@ class LocalReplicas:
     ) -> None:
         self._node_id, self._storage, self._hosting = node_id, storage, hosting
         self._peers, self._promise = peers, promise
+        # Databases that are being opened: what cancels that, and an event for its end.
+        self._opening = dict[GroupId, tuple[trio.CancelScope, trio.Event]]()
 
     def get(self, group_id: GroupId) -> RaftGroup:
         """See `MultiRaftManager.get_group`."""
@@ -181,6 +184,9 @@ class LocalReplicas:
         with self._hosting.reserve(group_id):
             if group is not None:
                 await group.stop()
+            elif (opening := self._opening.get(group_id)) is not None:
+                opening[0].cancel()
+                await opening[1].wait()
             await self._storage.remove_group(key, replica)
             await self._hosting.remove_files(group_id)
         self._hosting.forget(group, group_id)
@@ -251,11 +257,29 @@ class LocalReplicas:
             await self._hosting.openings.wait()
         found = self._storage.recovered[group_id]
         self._hosting.place(found, machine)
-        if defines(machine, "store_state"):
-            # Opening a database can be slow, so do it in a thread. Later calls find it open.
+        # Opening a database can be slow, so do it in a thread. Later calls find it open.
+        if isinstance(machine, ReplicatedDatabase):
+            await self._open_database(group_id, machine)
+        elif defines(machine, "store_state"):
             await trio.to_thread.run_sync(machine.stored_index)
         self._hosting.start(found, machine, config)
         return self._hosting.handles[group_id]
+
+    def is_opening(self, group_id: GroupId) -> bool:
+        """Whether the group's database is being opened, which may be cancelled."""
+        return group_id in self._opening
+
+    async def _open_database(self, group_id: GroupId, machine: ReplicatedDatabase) -> None:
+        """Open a database, unless the group is removed or the node stops meanwhile."""
+        scope, ended = self._opening[group_id] = trio.CancelScope(), trio.Event()
+        try:
+            with scope, self._hosting.cancelled_at_stop(scope):
+                await machine._trioraft_open()
+        finally:
+            del self._opening[group_id]
+            ended.set()
+        if scope.cancel_called:
+            raise GroupStoppedError(group_id)
 
     async def _open_or_create(
         self, key: GroupKey, voters: frozenset[NodeId] | None, class_name: str = ""

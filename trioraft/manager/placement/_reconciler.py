@@ -288,11 +288,23 @@ class Reconciler:
     async def _reconcile_replica(
         self, group_id: GroupId, mark: Mark, done: dict[GroupId, Mark]
     ) -> None:
-        try:
-            if await self._open_or_remove(group_id, self._local.directory.groups.get(group_id)):
-                done[group_id] = mark
-        except Exception as error:  # noqa: BLE001  # user code: fail only this group
-            self._log_failure(f"group {group_id}", error)
+        row = self._local.directory.groups.get(group_id)
+        async with trio.open_nursery() as nursery:
+            if row is not None:
+                nursery.start_soon(self._cancel_if_deleted, group_id, nursery.cancel_scope)
+            try:
+                if await self._open_or_remove(group_id, row):
+                    done[group_id] = mark
+            except Exception as error:  # noqa: BLE001  # user code: fail only this group
+                self._log_failure(f"group {group_id}", error)
+            nursery.cancel_scope.cancel()
+
+    async def _cancel_if_deleted(self, group_id: GroupId, scope: trio.CancelScope) -> None:
+        """End the opening of a deleted group, because a database's first script may never end."""
+        while not scope.cancel_called:
+            await trio.sleep(self._election_timeout)
+            if group_id not in self._local.directory.groups and self._replicas.is_opening(group_id):
+                scope.cancel()
 
     async def _open_or_remove(self, group_id: GroupId, row: GroupRow | None) -> bool:
         """Open or remove the local replica to match the directory. Return whether it now does."""
