@@ -88,8 +88,10 @@ class QueryRunner:
 
     __slots__ = (
         "_applier",
+        "_has_first",
         "_machine",
-        "_threads_running",
+        "_running",
+        "_tasks",
         "database",
         "questions",
         "reads_stored",
@@ -103,7 +105,9 @@ class QueryRunner:
         self.database: Final = (
             machine if self.reads_stored and isinstance(machine, Database) else None
         )
-        self._threads_running = 0
+        # The tasks that have or await a thread, and those that have one.
+        self._tasks = self._running = 0
+        self._has_first = False  # see `QueryThreads`
 
     def ask(self, index: Index, question: Question) -> None:
         """Run a query as soon as `index` is applied."""
@@ -171,10 +175,37 @@ class QueryRunner:
 
     def start_threads(self, nursery: Nursery) -> None:
         """Start threads for the queued queries, which run concurrently with commands."""
-        while self.questions.due and self._threads_running < QUERY_THREADS:
-            share = -(-len(self.questions.due) // (QUERY_THREADS - self._threads_running))
-            self._threads_running += 1
-            nursery.start_soon(self._answer_in_thread, self.questions.begin(share), name="query")
+        while len(self.questions.due) > self._tasks - self._running and self._tasks < QUERY_THREADS:
+            self._start_task(nursery)
+        # The other tasks may be waiting for a thread behind the slow queries of other groups.
+        if self.questions.due and not self._has_first:
+            self._start_task(nursery)
+
+    def _start_task(self, nursery: Nursery) -> None:
+        nursery.start_soon(self._run_thread, not self._has_first, name="query")
+        self._tasks, self._has_first = self._tasks + 1, True
+
+    async def _run_thread(self, is_first: bool) -> None:
+        """Wait for a thread, and only then take queries, so that any other thread can run them."""
+        threads = self._applier.threads.queries
+        limiter = threads.first if is_first else threads.further
+        try:
+            try:
+                limiter.acquire_nowait()
+            except trio.WouldBlock:
+                await limiter.acquire()
+            try:
+                if self.questions.due and not self._applier.is_restoring:
+                    share = -(-len(self.questions.due) // (QUERY_THREADS - self._running))
+                    await self._answer_in_thread(self.questions.begin(share))
+            finally:
+                limiter.release()
+        finally:
+            self._tasks -= 1
+            if is_first:
+                self._has_first = False
+        if self.questions.due:
+            self._applier.wake()
 
     async def _answer_in_thread(self, asked: list[Question]) -> None:
         tell, loop = self.questions.tell, trio.lowlevel.current_trio_token()
@@ -188,26 +219,27 @@ class QueryRunner:
                 value, shown = self._machine.query_stored(query)
             return value
 
-        def answer() -> None:
+        def run() -> None:
             for question in asked:
                 if self._applier.is_closed():
                     return
-                # Deliver each result immediately, because the next query may be slow.
-                answers = [self._answer(question, partial(ask, question))]
+                answers = []
+                if not question.is_abandoned:
+                    answers = [self._answer(question, partial(ask, question))]
                 if question.is_abandoned:  # not a query failure, which would be logged
                     answers = [(question, OutcomeUnknownError("the query was cancelled"))]
+                # Deliver each result immediately, because the next query may be slow.
                 with contextlib.suppress(trio.RunFinishedError):
                     loop.run_sync_soon(tell, answers, shown)
 
+        self._running += 1
         try:
             with yielding_gil():
                 await trio.to_thread.run_sync(
-                    answer, abandon_on_cancel=True, limiter=self._applier.threads.limiter
+                    run, abandon_on_cancel=True, limiter=self._applier.threads.queries.unlimited
                 )
         finally:
-            self._threads_running -= 1
-        if self.questions.due:
-            self._applier.wake()
+            self._running -= 1
 
     def _answer(
         self, question: Question, ask: Callable[[Any], Any] | None = None

@@ -422,13 +422,14 @@ class Questions:
         self.due = [due for due in self.due if due is not question]
 
     def take_overdue(self, limit: float) -> list[Question]:
-        """Remove and return the queries submitted at `limit` or earlier. A running one completes
-        again later, which is ignored.
+        """Remove and return the queries submitted at `limit` or earlier. They are abandoned,
+        because no caller is left who could cancel them. One that still completes is ignored.
         """
         overdue = [question for question in self._bounded() if question.begun <= limit]
         self.due = [question for question in self.due if question.begun > limit]
         for question in overdue:
             question.begun = math.inf
+            question.abandon()
         return overdue
 
     @property
