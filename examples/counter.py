@@ -13,7 +13,7 @@ from trioraft import (
 )
 
 
-class Counter(Replicated):
+class Counter(Replicated, strict=True):
     def __init__(self) -> None:
         self.value = 0
 

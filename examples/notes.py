@@ -27,7 +27,7 @@ PORT = int(os.environ.get("PORT", "5001"))
 ADDRESSES = {node_id: f"127.0.0.1:{PORT + node_id - 1}" for node_id in (1, 2, 3)}
 
 
-class Notes(Replicated):
+class Notes(Replicated, strict=True):
     def __init__(self) -> None:
         self.notes: list[str] = []
 

@@ -57,7 +57,7 @@ COUNTER = 1
 """The group id."""
 
 
-class Counter(trioraft.Replicated):
+class Counter(trioraft.Replicated, strict=True):
     """A replicated counter."""
 
     def __init__(self) -> None:

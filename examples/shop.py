@@ -11,7 +11,7 @@ from trioraft import command, step
 from trioraft.objects import Queue
 
 
-class Stock(trioraft.Replicated):
+class Stock(trioraft.Replicated, strict=True):
     reserved: set[str]
 
     def __init__(self) -> None:
@@ -29,7 +29,7 @@ class Stock(trioraft.Replicated):
         self.reserved.discard(order)
 
 
-class Shop(trioraft.Replicated):
+class Shop(trioraft.Replicated, strict=True):
     declared_errors = (ValueError,)
 
     def __init__(self) -> None:

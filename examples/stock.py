@@ -21,7 +21,7 @@ from trioraft import (
 from trioraft.blocking import open_manager
 
 
-class Stock(Replicated):
+class Stock(Replicated, strict=True):
     """The quantity of each item."""
 
     def __init__(self) -> None:

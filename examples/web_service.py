@@ -21,7 +21,7 @@ from starlette.routing import Mount, Route
 import trioraft
 
 
-class Jobs(trioraft.Replicated):
+class Jobs(trioraft.Replicated, strict=True):
     def __init__(self) -> None:
         self.open: dict[str, int] = {}
 

@@ -29,7 +29,7 @@ import trioraft
 SOCKET = f"unix:{Path('visits.sock').absolute()}"
 
 
-class Visits(trioraft.Replicated):
+class Visits(trioraft.Replicated, strict=True):
     def __init__(self) -> None:
         self.counts: dict[str, int] = {}
 

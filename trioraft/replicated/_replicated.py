@@ -127,13 +127,18 @@ class Replicated(StateMachine):
     - An exception from the body, if its class is in `declared_errors`.
     - CommandFailedError: the body raised any other exception. Includes its class name and message.
 
-    **Validate before you mutate.** All replicas raise the same exception, so it counts as a result,
-    and earlier changes by the body are not rolled back. Only process-local errors stop the replica
-    (see `group.failure`): `MemoryError`, `RecursionError`, `ImportError`, and `OSError` with an
-    `errno`. That holds even if they are declared, or if the body converts them to another
+    **Write** ``class Shop(Replicated, strict=True)``. A command that raises then has no effect, and
+    arguments must match their annotations, or be their plain forms. A command copies each value of
+    a top-level dict, and each other attribute, when it first uses it. An existing group becomes
+    strict at `upgrade`. In a group that is not strict, earlier changes by the body stay.
+
+    All replicas raise the same exception, so it is a result. Only process-local errors stop the
+    replica (see `group.failure`): `MemoryError`, `RecursionError`, `ImportError`, and `OSError`
+    with an `errno`. That holds even if they are declared, or if the body converts them to another
     exception. The replica retries the command when the node restarts. An `OSError` with
     ``EOVERFLOW``, ``ERANGE`` or ``EDOM`` and no file name is a result, because only arguments can
-    cause it, as in `datetime.fromtimestamp`.
+    cause it, as in `datetime.fromtimestamp`. So is an error by which the standard library reports a
+    bad argument, such as an unknown name of a time zone.
 
     **Serializable values** are None, bool, 64-bit int, float, str, bytes, and lists, tuples and
     dicts of those. Dict keys cannot be containers. Arguments may nest 56 levels deep, and
@@ -142,7 +147,7 @@ class Replicated(StateMachine):
     **Other types are converted by their annotations**: dataclasses, attrs classes, pydantic models,
     named tuples, enums, the `datetime` types, `Decimal`, `UUID`, sets, containers and unions of
     these, and classes passed to `register_type`. Annotate parameters, results, and attributes in
-    the class body. A serializable value is never converted, whatever its annotation says. A new
+    the class body. Only a strict class converts a serializable value by its annotation. A new
     field needs a constant default, and commands can set it only after `upgrade`.
 
     **Method bodies must be deterministic.** They may depend only on their arguments and the
@@ -239,7 +244,8 @@ class Replicated(StateMachine):
     def context(self) -> CommandContext:
         """The log position and timestamp of the running command.
 
-        `index` increases strictly, so it can serve as a fencing token. `time` is equal on all
+        `index` is unique and increases with each command, so it can serve as a fencing token. In a
+        strict group, it need not be the index of a log entry. `time` is equal on all
         replicas and never decreases, so it can drive expiry.
 
         Raises:
