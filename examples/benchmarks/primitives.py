@@ -16,7 +16,7 @@ from functools import partial
 import trio
 
 from trioraft.objects import SortedDict
-from trioraft.replicated.values._freezing import freeze
+from trioraft.replicated.values import Copier
 from trioraft.storage._disk_thread import DiskThread
 
 
@@ -86,7 +86,7 @@ async def measure(count: int = 2000, items: int = 1_000_000, rounds: int = 5) ->
         ),
         f"copying a SortedDict of {items:,} items, ms": partial(milliseconds_of, ordered.copy),
         "copying such a dict for a snapshot, ms": partial(
-            milliseconds_of, lambda: freeze(plain, "plain", set())
+            milliseconds_of, lambda: Copier.for_view().copy(plain, "plain")
         ),
     }
     found = [{name: await each() for name, each in measurements.items()} for _ in range(rounds)]
