@@ -17,11 +17,14 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from operator import length_hint
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from ._files import Locks
 from ._interrupt import Interrupter
 from ._schema import PREFIX
+
+if TYPE_CHECKING:
+    from ._rows import RowLimits
 
 BUSY_SECONDS: Final = 5.0
 """How long a commit waits for another program that writes to the file."""
@@ -35,6 +38,9 @@ _VALUE_BYTES: Final = 40
 
 _SAMPLES: Final = 64
 _END: Final = object()
+
+_LENGTH: Final = sqlite3.SQLITE_LIMIT_LENGTH
+_set_limit: Final = sqlite3.Connection.setlimit
 
 
 class Options(NamedTuple):
@@ -51,6 +57,9 @@ class Rules:
     """The first keyword of the statement that is being prepared or started."""
 
     result_bytes_max: int | None = None
+
+    rows: RowLimits | None = None
+    """None: only the number of rows and the size of each value are limited."""
 
     allows_streaming = False
     """Whether rows that the body no longer refers to are exempt from `result_bytes_max`."""
@@ -81,6 +90,7 @@ class Cursor(sqlite3.Cursor):
     connection: Connection
     _trioraft_bytes = 0
     _trioraft_kept: _Kept | None = None
+    _trioraft_value_max = 0  # see `RowLimits.value_bytes_max`
 
     def execute(self, sql: str, parameters: Any = (), /) -> Self:
         return self._trioraft_start(sqlite3.Cursor.execute, sql, parameters)
@@ -90,13 +100,18 @@ class Cursor(sqlite3.Cursor):
 
     def _trioraft_start(self, start: Callable[..., Any], sql: str, parameters: Any) -> Self:
         rules = self.connection.rules or _NO_RULES
-        self._trioraft_bytes, self._trioraft_kept = 0, None
+        self._trioraft_bytes, self._trioraft_kept, self._trioraft_value_max = 0, None, 0
         try:
             if (interrupter := self.connection.interrupter) is not None:
                 interrupter.check()
             if isinstance(sql, str):
                 rules.before(sql)
-            start(self, sql, parameters)
+                if rules.rows is not None and start is sqlite3.Cursor.execute:
+                    self._trioraft_value_max = rules.rows.value_bytes_max(sql, parameters)
+            if self._trioraft_value_max:
+                self._trioraft_step(start, sql, parameters)
+            else:
+                start(self, sql, parameters)
         except (sqlite3.Error, MemoryError) as error:
             rules.failed(error)
             raise
@@ -104,18 +119,40 @@ class Cursor(sqlite3.Cursor):
             rules.statement = ""
         return self
 
+    def _trioraft_step(self, step: Callable[..., Any], *arguments: Any) -> Any:
+        """Run the statement with its own limit for a value. Other cursors may run in between."""
+        db, limit = self.connection, self._trioraft_value_max
+        before = _set_limit(db, _LENGTH, -1)  # this only reads it
+        if before <= limit:
+            return step(self, *arguments)
+        _set_limit(db, _LENGTH, limit)
+        try:
+            return step(self, *arguments)
+        except sqlite3.DataError as error:
+            text = (
+                f"{error}: each value may have {limit} bytes, because the statement can return"
+                " many large ones in a row. Select large values by themselves"
+            )
+            error.args = (text,)
+            raise
+        finally:
+            _set_limit(db, _LENGTH, before)
+
     def __next__(self) -> Any:
         rules = self.connection.rules or _NO_RULES
         try:
-            row = sqlite3.Cursor.__next__(self)
+            if self._trioraft_value_max:
+                row = self._trioraft_step(sqlite3.Cursor.__next__)
+            else:
+                row = sqlite3.Cursor.__next__(self)
         except (sqlite3.Error, MemoryError) as error:
             rules.failed(error)
             raise
         if (limit := rules.result_bytes_max) is not None:
             values = row if type(row) is tuple else _values_of(row)
-            self._trioraft_bytes += (
-                _ROW_BYTES + _VALUE_BYTES * len(values) + sum(map(length_hint, values))
-            )
+            if (length := sum(map(length_hint, values))) > limit:
+                raise rules.too_large()
+            self._trioraft_bytes += _ROW_BYTES + _VALUE_BYTES * len(values) + length
             if rules.allows_streaming and self._trioraft_bytes > limit // _SAMPLES:
                 kept = self._trioraft_kept = self._trioraft_kept or _Kept()
                 size, self._trioraft_bytes = self._trioraft_bytes, 0
@@ -325,11 +362,11 @@ class Connection(sqlite3.Connection):
     @contextlib.contextmanager
     def unlimited(self) -> Iterator[None]:
         """Lift the limit on the size of a value, which is meant for bodies only."""
-        limit = sqlite3.Connection.setlimit(self, sqlite3.SQLITE_LIMIT_LENGTH, 2**31 - 1)
+        limit = _set_limit(self, _LENGTH, 2**31 - 1)
         try:
             yield
         finally:
-            sqlite3.Connection.setlimit(self, sqlite3.SQLITE_LIMIT_LENGTH, limit)
+            _set_limit(self, _LENGTH, limit)
 
     # --- what bodies call -------------------------------------------------------------------------
 

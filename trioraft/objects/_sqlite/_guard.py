@@ -404,6 +404,8 @@ class Guard(Rules):
     ) -> int:
         if self.db.rules is None or (source or "").startswith(f"{PREFIX}_"):
             return sqlite3.SQLITE_OK
+        if self.rows is not None:
+            self.rows.observe(action, first, second)
         if action == sqlite3.SQLITE_ANALYZE and is_reserved(first) and self.allows_analyze:
             return sqlite3.SQLITE_IGNORE
         if action in _WRITES and first is not None:
@@ -476,6 +478,8 @@ class Guard(Rules):
             if version != self._version:
                 self.changed_schema = True
                 self.schema = Schema(db)
+                if self.rows is not None:
+                    self.rows.follow(None)
                 self._has_deferred |= self.schema.mentions("deferred")
                 wanted = dict(each for table in self.schema.tables for each in self.triggers(table))
                 counted = dict[str, str]()

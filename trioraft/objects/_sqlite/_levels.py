@@ -25,9 +25,12 @@ class Behavior(NamedTuple):
     """`declared_errors` also covers errors that come up after the method has returned."""
     appends_reason: bool = False
     """Why a statement was rejected is added to the command's result, and not to the error."""
+    limits_rows: bool = True
+    """See `_rows`."""
 
 
 _CURRENT: Final = Behavior()
+_LEVELS_1_TO_4: Final = Behavior(limits_rows=False)
 _LEVEL_0: Final = Behavior(
     _level0.OldGuard,
     _level0.PRAGMAS,
@@ -37,9 +40,12 @@ _LEVEL_0: Final = Behavior(
     completes_first_script=False,
     declares_commit_errors=False,
     appends_reason=True,
+    limits_rows=False,
 )
 
 
 def behavior_at(level: int) -> Behavior:
     """Return the behavior of a database at a feature level."""
-    return _CURRENT if level else _LEVEL_0
+    if level >= 5:
+        return _CURRENT
+    return _LEVELS_1_TO_4 if level else _LEVEL_0

@@ -11,6 +11,7 @@ from ..._types import Index
 from ._connection import Connection, Options, Rules
 from ._guard import READING_PRAGMAS
 from ._interrupt import Interrupter
+from ._rows import RowLimits
 
 _NOT_IN_QUERIES: Final = frozenset(
     {"query_only", "journal_mode", "locking_mode", "hard_heap_limit", "temp_store_directory"}
@@ -42,6 +43,7 @@ class Reader(Rules):
         """A query changed the connection or was interrupted, so it must not be reused."""
         self._interrupter = Interrupter()
         self.result_bytes_max = options.result_bytes_max
+        self.rows: RowLimits = RowLimits(db, options.result_bytes_max)
         db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, min(options.result_bytes_max, 2**31 - 1))
         db.set_authorizer(self._authorize)
         self._interrupter.watch(db)
@@ -56,6 +58,7 @@ class Reader(Rules):
         db = self.db
         try:
             shown, self.version = begin_reading(db)
+            self.rows.follow(db.value("PRAGMA schema_version"))
             on_leave(self._interrupter.set)
             db.lend(self)
             yield shown
@@ -81,6 +84,7 @@ class Reader(Rules):
             error.args = (f"{error} ({self.too_large()})",)
 
     def _authorize(self, action: int, first: str | None, value: str | None, *_: object) -> int:
+        self.rows.observe(action, first, value)
         if action == sqlite3.SQLITE_PRAGMA and value is not None:
             if (first or "").lower() in _NOT_IN_QUERIES:
                 return sqlite3.SQLITE_DENY

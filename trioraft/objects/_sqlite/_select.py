@@ -7,10 +7,11 @@ so it may only read the application's tables.
 from __future__ import annotations
 
 import sqlite3
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from ..._errors import ConfigError
-from ._connection import Connection
+from ._connection import Connection, Rules
+from ._rows import ClientRowLimits
 from ._schema import PREFIX
 
 RESULT_BYTES_MAX: Final = 1 << 20
@@ -49,6 +50,8 @@ def select(db: Connection, sql: str, parameters: Any) -> tuple[list[str], list[t
 
     db.row_factory, db.text_factory = None, lambda data: data.decode(errors="replace")
     db.set_authorizer(authorize)
+    rules = cast(Rules, db.rules)
+    rules.rows = ClientRowLimits(db, cast(int, rules.result_bytes_max))
     try:
         cursor = db.execute(sql, parameters)
         rows, size = list[tuple[Any, ...]](), 0

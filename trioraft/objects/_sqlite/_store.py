@@ -29,6 +29,7 @@ from ._guard import ROLLED_BACK, Guard, set_up
 from ._interrupt import Interrupter
 from ._levels import behavior_at
 from ._readers import Reader
+from ._rows import RowLimits
 from ._schema import PREFIX
 from ._view import View
 
@@ -170,6 +171,8 @@ class Database:
         self.interrupter.watch(db)
         set_up(db, self.options)
         guard = behavior_at(level).guard(db, self.options)
+        if behavior_at(level).limits_rows:
+            guard.rows = RowLimits(db, self.options.result_bytes_max)
         if is_in_memory:
             guard.is_in_memory = True
             db.set_progress_handler(self._must_abort, _in_memory.STEPS_PER_CHECK)
