@@ -6,6 +6,7 @@ import errno
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeAlias
 
+from ._bad_arguments import is_of_an_argument
 from ._types import GroupId, Index, NodeId, Term
 
 
@@ -69,7 +70,9 @@ class StateMachine:
     Errors that depend on the local process stop the replica even if they are declared, because the
     other replicas may have applied the command: `MemoryError`, `RecursionError`, `ImportError`, and
     an `OSError` with an `errno`. An `OSError` for an out-of-range number (``EOVERFLOW``, ``ERANGE``
-    or ``EDOM``) without a file name depends only on the arguments, so it can be declared.
+    or ``EDOM``) without a file name depends only on the arguments, so it can be declared. So
+    can the error of `zoneinfo.ZoneInfo` for a bad key, except on a host that cannot read its time
+    zone database.
     """
 
     def apply(self, command: Any, context: ApplyContext) -> Any:
@@ -235,7 +238,14 @@ class StateMachine:
 
     def _trioraft_is_result(self, error: Exception) -> bool:
         """Whether `error`, raised by `apply`, is deterministic and so counts as a result."""
-        return isinstance(error, self.declared_errors) and not is_process_local_error(error)
+        if not isinstance(error, self.declared_errors) or is_process_local_error(error):
+            return False
+        # The application decides what its own conversions mean, but it cannot see those of the
+        # standard library.
+        return not any(
+            _is_of_a_local_kind(each) and is_of_an_argument(each) is False
+            for each in chain_of(error)
+        )
 
 
 _SQLITE_STATEMENT_ERRORS: Final = frozenset({1, 4, 18, 19, 20, 23, 25})
@@ -250,14 +260,33 @@ resources have other codes. ``EINVAL`` is left out, because file systems and soc
 """
 
 
+def chain_of(error: BaseException, skip: BaseException | None = None) -> Iterator[BaseException]:
+    """Yield an exception with its causes, contexts and group members, up to `skip`."""
+    seen = {id(skip)}
+    todo: list[BaseException | None] = [error]
+    while todo:
+        one = todo.pop()
+        if one is None or id(one) in seen:
+            continue
+        seen.add(id(one))
+        yield one
+        todo += (one.__cause__, one.__context__)
+        if isinstance(one, BaseExceptionGroup):
+            todo += one.exceptions
+
+
 def is_process_local_error(error: BaseException) -> bool:
     """Whether a command's error may be specific to this process, and so not occur on other
     replicas.
 
     An `OSError` raised by application code has no `errno`. One from the operating system does, and
     is local unless it reports an out-of-range number without a file name. A SQLite error is local
-    unless its code depends only on the statement.
+    unless its code depends only on the statement. `_bad_arguments` lists the exceptions.
     """
+    return _is_of_a_local_kind(error) and not is_of_an_argument(error)
+
+
+def _is_of_a_local_kind(error: BaseException) -> bool:
     if isinstance(error, OSError):
         if not isinstance(error.errno, int):
             return False  # `OSError("no such user", name)` stores its first argument there

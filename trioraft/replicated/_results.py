@@ -38,7 +38,7 @@ from .._errors import (
     class_of,
     text_of,
 )
-from .._machine import ApplyContext, is_process_local_error
+from .._machine import ApplyContext, chain_of, is_process_local_error
 from .._types import GroupId, Index
 from ..group import Condition
 from ..sessions import make_error
@@ -114,19 +114,7 @@ def is_result(error: Exception, is_local: Callable[[BaseException], bool]) -> bo
     """
     # Skip an exception that the application is currently handling: Python sets it as the context of
     # everything raised in the meantime.
-    seen = {id(sys.exception())}
-    todo: list[BaseException | None] = [error]
-    while todo:
-        one = todo.pop()
-        if one is None or id(one) in seen:
-            continue
-        seen.add(id(one))
-        if is_local(one):
-            return False
-        todo += (one.__cause__, one.__context__)
-        if isinstance(one, BaseExceptionGroup):
-            todo += one.exceptions
-    return True
+    return not any(map(is_local, chain_of(error, skip=sys.exception())))
 
 
 def encode_result(
