@@ -88,7 +88,13 @@ class _FinishedPacker(Packer):
         except MisfitError:
             if name.startswith("$") or detail_converter(record, name) is not ANYTHING:
                 raise
-            packed = self._pack(item, _inferred_place(record), depth + 1)
+            try:
+                packed = self._pack(item, _inferred_place(record), depth + 1)
+            except MisfitError:
+                raise MisfitError(
+                    f"cannot store this {type(item).__name__}: annotate the attribute with a"
+                    " supported type, or make it a cached_property"
+                ) from None
             details.setdefault(_INFERRED, {})[name] = packed
 
 
@@ -131,14 +137,10 @@ def _inferred_place(record: Instance) -> Place:
     """Return what an attribute of a record can be if it has no annotation."""
     known = place_of(*record.reachable(), *map(converter_for, _STANDARD))
     inner = Alias("Any")
-    inner.target = Union(
-        [
-            *known.records,
-            *known.leaves,
-            Items("a collection", (list, tuple, set, frozenset, deque), inner),
-            *[Entries("a mapping", kind, inner, inner) for kind in (dict, OrderedDict, Counter)],
-        ]
-    )
+    items = Items("a collection", (list, tuple, set, frozenset, deque), inner)
+    key = Union([*known.records, *known.leaves, items])
+    mappings = [Entries("a mapping", kind, key, inner) for kind in (dict, OrderedDict, Counter)]
+    inner.target = Union([key, *mappings])
     return place_of(inner)
 
 
