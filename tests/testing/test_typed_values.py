@@ -212,6 +212,21 @@ class Forms(Replicated):
         self.last = form
 
     @command
+    def book(self, form: list[Upcoming]) -> None: ...
+
+    @command
+    def expire(self, form: date) -> None:
+        Expiring(form)
+
+    @command
+    def configure(self, form: int) -> None:
+        Configured(number=form)
+
+    @command
+    def shuffle(self, form: str) -> None:
+        self.last = Unique([form])
+
+    @command
     def build(self, form: int) -> None:
         Sampled(form)
 
@@ -225,12 +240,11 @@ class Forms(Replicated):
 
 
 CASES = {
-    "expiring": ([Expiring(date(2030, 1, 1))], r"Expiring.__post_init__\(\) calls datetime.now"),
-    "configured": (Configured(number=1), r"Configured._below_limit\(\) calls os.environ"),
+    "expire": (date(2030, 1, 1), r"Expiring.__post_init__\(\) calls datetime.now"),
+    "configure": (1, r"Configured._below_limit\(\) calls os.environ"),
     "keep": ("a", r"_decode_stamp\(\) calls time.time"),
-    "sampled": (Sampled(1), r"Sampled._sometimes\(\) calls Random.random"),
     "stamp": (Stamp("a"), r"_decode_stamp\(\) calls time.time"),
-    "unique": (Unique(["shuffle"]), "'last' would differ.*order of a set.*validator"),
+    "shuffle": ("shuffle", "'last' would differ.*order of a set"),
     "build": (1, r"Sampled._sometimes\(\) calls Random.random"),
     "generate": (1, r"its result would differ.*calls posix.urandom"),
 }
@@ -269,14 +283,18 @@ def test_typed_results_become_arguments() -> None:
         check(Tickets, examples=20)
 
 
-class Calendar(Replicated):
-    @command
-    def book(self, forms: list[Upcoming]) -> None: ...
-
-
-def test_a_pydantic_type_that_reads_the_clock_is_named() -> None:
-    with pytest.raises(PropertyViolation, match=r"Calendar.book.*Upcoming.*past or future"):
-        check(Calendar)
+def test_the_validators_of_arguments_need_not_be_deterministic(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    forms = {
+        "expiring": [Expiring(date(2030, 1, 1))],
+        "configured": Configured(number=1),
+        "sampled": Sampled(1),
+        "book": [Upcoming(day=date(9000, 1, 1))],
+        "unique": Unique(["shuffle"]),
+    }
+    check(Forms, [(name, {"form": form}) for name, form in forms.items()])
+    assert "no command changed" not in capsys.readouterr().err
 
 
 @dataclass

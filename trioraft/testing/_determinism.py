@@ -34,7 +34,7 @@ from types import NoneType
 from typing import Any, Final, TypeAlias
 
 from .._errors import CommandFailedError, ConfigError, WireError, repr_of
-from ..replicated import Body, Method, Query, Record, Replicated, commands_of, open_answer
+from ..replicated import Body, Method, Query, Replicated, commands_of, open_answer
 from ..replicated._methods import UPGRADE
 from ..replicated.values._conversion._scalars import Choice
 from ..replicated.values._typed import is_typed
@@ -72,9 +72,9 @@ _LAYOUT: Final = (
 
 _VALIDATORS: Final = "validators are deterministic"
 _VALIDATORS_ADVICE: Final = (
-    "Validators and conversion hooks run on every replica, and again on log replay, when the"
-    " outcome may differ. Move this to the caller or into a default factory, or compare with"
-    " `context.time` in the command"
+    "Conversion hooks, and the validators of a value that a command creates, run on every replica"
+    " and again on log replay, when the outcome may differ. Create the value in the caller, or"
+    " compare with `context.time` in the command"
 )
 
 _CAUSES: Final = {
@@ -176,7 +176,6 @@ def _check_class(kind: Any) -> None:
             f"{kind.__name__} is defined in __main__, and other processes cannot import it:"
             " call check() from another file, such as a test"
         )
-    _check_pydantic_clocks(kind)
 
 
 def _run_and_compare(groups: Groups, plans: list[list[Any]]) -> list[list[Any]]:
@@ -304,28 +303,6 @@ def _check_conversions(kind: type[Replicated], step: list[Any], calls: list[str]
         )
 
 
-def _check_pydantic_clocks(kind: type[Replicated]) -> None:
-    """Raise if an argument has a type like `FutureDate`. pydantic reads the clock for it in
-    compiled code, which cannot be watched.
-    """
-    for body in (body for method in commands_of(kind).values() for body in method.bodies.values()):
-        for each in (part for key in body.names for part in _reachable(body, key)):
-            if "'now_op':" in repr(getattr(each.kind, "__pydantic_core_schema__", "")):
-                raise PropertyViolation(
-                    _VALIDATORS,
-                    f"{body.name}() takes {each.name}, which reads the clock to require a past or"
-                    f" future date. {_VALIDATORS_ADVICE}",
-                )
-
-
-def _reachable(body: Body, name: str) -> list[Record]:
-    """Return the record types that an argument can contain."""
-    with contextlib.suppress(Exception):  # a bad annotation is reported when a value needs it
-        parts = body.annotations.converter(name).reachable()
-        return [each for each in parts if isinstance(each, Record)]
-    return []
-
-
 def _show(kind: type[Replicated], name: str, arguments: dict[str, Any]) -> str:
     return f"{kind.__name__}.{name or 'upgrade'}({show_arguments(arguments)})"
 
@@ -347,7 +324,7 @@ def _compare(
     if called:
         text += f". The body calls {', '.join(called)}"
     if any(map(is_typed, arguments.values())):
-        text += ". The cause can also be in a validator, `__post_init__` or hook of an argument"
+        text += ". The cause can also be in a conversion hook of an argument"
     raise PropertyViolation("replicas equal", text)
 
 
