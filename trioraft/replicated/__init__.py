@@ -35,6 +35,7 @@ Modules:
 - `_replicated`: the `Replicated` base class, with its snapshots.
 - `_classes`: the checks that run when a subclass is defined.
 - `_checking`: the checks of a client's call before it is proposed.
+- `_converting`: a node's conversion of the arguments for a strict group.
 - `_bytecode`: finds out what the methods of a class may do.
 - `_methods`: `@command` and `@query`.
 - `_caller`: the path from a call to the group, and back.
@@ -65,6 +66,13 @@ from ._checking import (
     records_fields as records_fields,
 )
 from ._context import CommandContext as CommandContext, SentMessage as SentMessage
+from ._converting import (
+    body_of as body_of,
+    convert_call as convert_call,
+    convert_command as convert_command,
+    convert_question as convert_question,
+    needs_fields as needs_fields,
+)
 from ._methods import (
     LIBRARY_PREFIX as LIBRARY_PREFIX,
     QUERY_STEP as QUERY_STEP,
@@ -79,6 +87,7 @@ from ._methods import (
     Query as Query,
     checked as checked,
     command as command,
+    fields_in_code as fields_in_code,
     has_typed as has_typed,
     of_library as of_library,
     query as query,
@@ -117,6 +126,8 @@ from ._waiting import NotYet as NotYet
 from .exchange import MessageFailure as MessageFailure
 from .values import (
     DEPTH_MAX as DEPTH_MAX,
+    FINISHED as FINISHED,
+    FINISHED_LEVEL as FINISHED_LEVEL,
     STORED_DEPTH_MAX as STORED_DEPTH_MAX,
     Converter as Converter,
     Record as Record,
@@ -124,6 +135,7 @@ from .values import (
     Unsupported as Unsupported,
     converter_for as converter_for,
     freeze_attributes as freeze_attributes,
+    is_finished as is_finished,
     limits_at as limits_at,
     logical_size as logical_size,
     pack as pack,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine, Iterable, Sequence
-from typing import Any, NamedTuple, NoReturn, TypeVar, overload
+from typing import Any, NamedTuple, NoReturn, TypeVar, cast, overload
 
 from .._errors import (
     CommandFailedError,
@@ -18,7 +18,7 @@ from .._types import GroupId
 from ..sessions import LoopGuard
 from ._caller import ObjectGroup
 from ._calls import Calls
-from ._methods import QUERY_STEP, Call, CallCodec, Command, has_typed
+from ._methods import QUERY_STEP, Call, CallCodec, Command, Query
 from ._results import is_unknown, open_answer, version_of
 from ._steps import Step
 from ._waiting import NotYet
@@ -182,9 +182,8 @@ async def _pack(steps: Sequence[Step[Any]]) -> dict[GroupId, list[_Packed]]:
         if isinstance(method, Command):
             call = await calls.caller.pack_command(group, method, each._args, each._kwargs)
         else:
-            arguments = method.body.pack(each._args, each._kwargs)
-            if has_typed(arguments):
-                arguments = await calls.caller.for_level(group, method.body, arguments)
+            query = cast("Query[..., Any]", method)
+            arguments = await calls.caller.pack_query(group, query, each._args, each._kwargs)
             call = Call(method.name, QUERY_STEP, arguments)
         groups.setdefault(group.id, []).append(_Packed(number, each, call))
     for id, packed in groups.items():

@@ -83,7 +83,11 @@ def prepare(machine: Replicated, request: dict[str, Any]) -> bytes:
         )
     body = method.bodies[version]
     try:
-        arguments = _convert(body, unpack(request.get("args")), unpack(request.get("kwargs")))
+        args, kwargs = unpack(request.get("args")), unpack(request.get("kwargs"))
+        if machine._trioraft.checks_arguments:
+            arguments = body.pack(tuple(args), kwargs, converts=True)
+        else:
+            arguments = _convert(body, args, kwargs)
         arguments = body.for_level(arguments, machine._trioraft.level)
     except (TypeError, WireError, ValueError) as error:
         text = f"{body.name}{body}: {error}" if isinstance(error, TypeError) else str(error)

@@ -238,6 +238,10 @@ class ObjectCaller:
                 " when all nodes run this code. The call is not in the log"
             )
 
+    def has_sent_fields(self, table: FieldTable) -> bool:
+        """Whether the group has received the fields of this code, and `table` shows the outcome."""
+        return bool(self._learned_fields) and covers(table, self._learned_fields)
+
     async def send_fields(self, group: ObjectGroup, own: FieldTable, *, extend: bool) -> None:
         """Let the group record the fields of this code, and learn its table."""
         if extend and (covers(self._calls.fields, own) or covers(self._learned_fields, own)):
@@ -381,14 +385,15 @@ class ObjectCaller:
         version = method.in_use(self._calls.version)
         if version is None:
             return None
+        converts = self._calls.checks_arguments
         try:
-            arguments = method.bodies[version].pack(args, kwargs)
+            arguments = method.bodies[version].pack(args, kwargs, converts)
         except TypeError:
             return None
         except WireError:
             if version == method.newest:
                 raise
-            method.body.pack(args, kwargs)  # raises, unless the newest body takes these types
+            method.body.pack(args, kwargs, converts)  # raises, unless the newest body takes them
             return None
         return tuple.__new__(Call, (method.name, version, arguments))
 
@@ -401,20 +406,43 @@ class ObjectCaller:
     ) -> Any:
         """Execute a query and return its result."""
         group.loop_guard.check(method.body.name)
-        arguments = method.body.pack(args, kwargs)
-        if method.feature_level > self._calls.level:
-            await self.require_level(group, method.feature_level, method.body.name)
-        if self._calls.level < FINISHED_LEVEL and has_typed(arguments):
-            arguments = await self.for_level(group, method.body, arguments)
+        calls, body = self._calls, method.body
+        if calls.level >= FINISHED_LEVEL >= method.feature_level and len(method.bodies) == 1:
+            arguments = body.pack(args, kwargs, calls.checks_arguments)  # saves a coroutine
+        else:
+            arguments = await self.pack_query(group, method, args, kwargs)
         try:
             answer = await self.read(group, [method.name, arguments], method.level)
         except QueryFailedError as error:
             await self._mention_upgrade(error, group)
             raise
-        declared, body = self._machine.declared_errors, method.body
+        declared = self._machine.declared_errors
         if len(method.bodies) > 1:
             body = method.bodies.get(version_of(answer), body)
         return open_answer(answer, declared, method.body.name, group.id, body)
+
+    async def pack_query(
+        self,
+        group: ObjectGroup,
+        method: Query[..., Any],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+    ) -> dict[str, Any]:
+        """Return the arguments of a query. `pack_command` lists the errors."""
+        calls, body, arguments = self._calls, method.body, None
+        if calls.checks_arguments and len(method.bodies) > 1:
+            # An older body may have other annotations, and must get the types that they name.
+            if not calls.version:
+                await group.locate(is_fresh=True)
+            older = method.bodies[method.in_use(calls.version) or method.newest]
+            if older is not body:
+                with suppress(WireError):  # the group may have been upgraded since
+                    body, arguments = older, older.pack(args, kwargs, converts=True)
+        if arguments is None:
+            arguments = body.pack(args, kwargs, calls.checks_arguments)
+        if method.feature_level > calls.level:
+            await self.require_level(group, method.feature_level, body.name)
+        return await self.for_level(group, body, arguments) if has_typed(arguments) else arguments
 
     async def for_level(
         self, group: ObjectGroup, body: Body, arguments: dict[str, Any]

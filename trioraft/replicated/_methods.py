@@ -52,6 +52,8 @@ from .values import (
     MismatchError,
     check_depth,
     check_type,
+    conform,
+    conforming_types,
     is_finished,
     is_typed,
     pack,
@@ -79,7 +81,7 @@ class Body:
 
     __slots__ = (
         *("_defaults", "_is_plain", "_signature", "_tails", "_where", "annotations", "checks"),
-        *("function", "name", "names", "version"),
+        *("_conforming", "function", "name", "names", "version"),
     )
 
     def __init__(self, function: Callable[..., Any], version: int = 1) -> None:
@@ -104,6 +106,8 @@ class Body:
         """The names of the parameters after ``self``."""
         self._where: Final = {name: f"argument {name!r} of {self.name}()" for name in self.names}
         self.annotations: Final = Annotations(function)
+        self._conforming: dict[str, frozenset[type]] = {}
+        """The `conforming_types` of the parameters whose annotations have been read."""
         self.checks: dict[str, Callable[[Any], None]] = {}
         """Validators for packed arguments, by parameter. They run before the call is proposed."""
         parameters = [*self._signature.parameters.values()]
@@ -131,9 +135,14 @@ class Body:
         except TypeError as error:
             raise TypeError(f"{self.name}(): {error}") from None
 
-    def pack(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+    def pack(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], converts: bool = False
+    ) -> dict[str, Any]:
         """Pack arguments by name. Defaults are filled in here, because other nodes may have
         different ones. Typed values are packed as finished; see `for_level`.
+
+        Args:
+            converts: `convert` each argument, for a strict group.
 
         Raises:
             TypeError: the arguments do not match the signature.
@@ -146,6 +155,8 @@ class Body:
         packed = {}
         for number, name in enumerate(self.names):
             value = values[number]
+            if converts and type(value) not in self._conforming.get(name, ()):
+                value = self.convert(name, value)
             try:
                 packed[name] = value if type(value) in _AS_IS else pack(value, self._where[name])
             except WireError as error:
@@ -164,6 +175,86 @@ class Body:
             self.checks[name](packed)
         return packed
 
+    def pack_exactly(self, name: str, value: Any) -> Any:
+        """Like `pack_one`, inside a command of a strict group. The value must be of its type, since
+        no validator may run there, and it must be finished.
+        """
+        if self._conforms(name, value):
+            return self.pack_one(name, value)
+        converter, path = self.annotations.converter(name), f"{self.name}(): {name}"
+        try:
+            if not self._is_default(name, value):
+                check_type(value, converter, path)
+        except WireError as error:
+            raise WireError(
+                f"{error}. The parameter takes {converter.name}, and inside a command nothing is"
+                " converted: pass a value of that type"
+            ) from error.__cause__
+        try:
+            pack(value, path)
+        except WireError:
+            return [FINISHED, pack_finished(value, converter, path, DEPTH_MAX - 1)]
+        return self.pack_one(name, value)
+
+    def convert(self, name: str, value: Any) -> Any:
+        """Return an argument as the type of its annotation. Its plain form is converted.
+
+        Raises:
+            WireError: it is neither, or a validator rejects it.
+        """
+        if self._conforms(name, value):
+            return value
+        converter = self.annotations.converter(name)
+        try:
+            return conform(value, converter, f"{self.name}(): {name}")
+        except WireError as error:
+            if self._is_default(name, value):
+                return value
+            raise WireError(
+                f"{error}. The parameter {name!r} takes {converter.name}, or its plain form."
+                " Nothing is in the log"
+            ) from error.__cause__
+
+    def convert_packed(self, arguments: dict[str, Any], level: int) -> dict[str, Any]:
+        """`convert` arguments that another process has packed, and pack them for a feature level.
+        Return `arguments` itself if nothing changes.
+
+        Raises:
+            WireError: see `convert`.
+            MismatchError: a typed argument does not fit the annotations of this node.
+        """
+        changed = {}
+        for name, packed in arguments.items():
+            if self._conforms(name, packed) and not is_typed(packed):
+                continue
+            value = self._unpack_foreign(name, packed, "argument")
+            if is_finished(packed):
+                # Packing it again could drop derived attributes that only newer code knows.
+                with suppress(WireError):
+                    check_type(value, self.annotations.converter(name), name)
+                    continue
+            again = self.pack_one(name, self.convert(name, value), level)
+            if encode_value(again) != encode_value(packed):  # NB: `==` does not tell 1 from 1.0
+                changed[name] = again
+        return arguments | changed if changed else arguments
+
+    def _conforms(self, name: str, value: Any) -> bool:
+        """Whether an argument needs no check, judging by its class alone."""
+        if (kinds := self._conforming.get(name)) is None:
+            converter = ANYTHING if self._is_built_in else self.annotations.converter(name)
+            kinds = self._conforming[name] = conforming_types(converter)
+        return type(value) in kinds or self._is_built_in
+
+    @property
+    def _is_built_in(self) -> bool:
+        """The built-in types store plain forms, which their callers convert and check."""
+        return self.function.__module__.startswith("trioraft.")
+
+    def _is_default(self, name: str, value: Any) -> bool:
+        """Whether an argument is its default, which need not fit, as in ``limit: int = None``."""
+        default = self._defaults.get(name, inspect.Parameter.empty)
+        return type(value) is type(default) and (value is default or bool(value == default))
+
     def for_level(self, arguments: dict[str, Any], level: int) -> dict[str, Any]:
         """Return packed arguments as a group at a feature level can decode them.
 
@@ -176,7 +267,7 @@ class Body:
         repacked = dict(arguments)
         for name, packed in arguments.items():
             if is_finished(packed):
-                value = self.unpack_one(name, packed)
+                value = self._unpack_foreign(name, packed, "state")
                 try:
                     repacked[name] = self.pack_one(name, value, level)
                 except WireError as error:
@@ -202,8 +293,7 @@ class Body:
     def _pack_typed(
         self, name: str, value: Any, error: WireError, level: int = FINISHED_LEVEL
     ) -> list[Any]:
-        if self.function.__module__.startswith("trioraft."):
-            # The built-in types store plain forms, which their callers convert.
+        if self._is_built_in:
             if self.function.__annotations__.get(name) != "V":
                 raise error
             kind = self.name.partition(".")[0]
@@ -241,16 +331,25 @@ class Body:
             if not is_typed(arguments[name]):
                 continue
             try:
-                self.unpack_one(name, arguments[name], "state")  # runs no validators
+                self._unpack_foreign(name, arguments[name], "state")  # runs no validators
             except MismatchError as error:
                 raise VersionError(
                     f"{error}, in the code of the contacted node, which may be older or newer."
                     " Nothing is in the log"
                 ) from None
-            except Exception as error:  # noqa: BLE001  # a set calls the user's `__hash__`
-                raise WireError(f"{where} is malformed: {explain(error)}") from None
         for name, check in self.checks.items():
             check(arguments[name])
+
+    def _unpack_foreign(self, name: str, packed: Any, purpose: str) -> Any:
+        """Like `unpack_one`, but raises only `MismatchError` and `WireError`."""
+        try:
+            return self.unpack_one(name, packed, purpose)
+        except MismatchError:
+            raise
+        except Exception as error:  # noqa: BLE001  # from a validator, or the `__hash__` in a set
+            problem = "malformed" if purpose == "state" else "invalid"
+            text = f"{self._where[name]} is {problem}: {explain(error)}. Nothing is in the log"
+            raise WireError(text) from None
 
     def __str__(self) -> str:
         return f"({', '.join(self.names)})"

@@ -33,6 +33,7 @@ from .._errors import (
     RaftError,
     SessionExpiredError,
     VersionError,
+    WireError,
     repr_of,
 )
 from ._session_table import ANSWER_BYTES_MAX, ANSWERS_MAX, encode_call, encode_close
@@ -49,6 +50,7 @@ FINAL_ERRORS: Final = (
     GroupNotFoundError,
     NotAllowedError,
     VersionError,
+    WireError,
 )
 """Errors that end the retries. They describe only the last attempt: if an earlier one lost its
 response, the command may still have been applied.

@@ -10,6 +10,7 @@ it. A courier keeps nothing that must survive it, and all its entries may be rep
 - `_tasks`: retries a courier's tasks, and logs for them.
 - `_firing`: fires timers.
 - `_sending`: delivers and confirms the messages of a group's channels.
+- `_older`: packs messages again for a node of an older release.
 - `_routes`: finds a target's node, and tells an absent target from an unreachable one.
 - `_receiving`: the method that a courier calls on that node.
 - `_checking`: keeps calls that would stop a replica out of its log.

@@ -5,10 +5,18 @@ know would stop every replica.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 from ..._errors import BusyError, VersionError, WireError
-from ...replicated import Call, CallCodec, Command, calls_of, check_step, has_typed
+from ...replicated import (
+    Call,
+    CallCodec,
+    Command,
+    body_of,
+    calls_of,
+    check_step,
+    convert_call,
+    has_typed,
+)
 from ...replicated.exchange import MessageFailure, resolve
 from ._replica import Replica
 
@@ -26,12 +34,12 @@ class Checker:
         return await self._admit(lambda: resolve(self._machine, deferred))
 
     async def check_step(self, step: bytes) -> bytes | MessageFailure:
-        """Return a step of a transaction, if this group can run it."""
+        """Return a step of a transaction as this group logs it, if it can run it."""
         try:
             await self._begin_strict()
         except VersionError as error:
             return MessageFailure.of(error)
-        return await self._admit(lambda: CallCodec().decode(step))
+        return await self._admit(lambda: convert_call(self._machine, CallCodec().decode(step)))
 
     async def _begin_strict(self) -> None:
         calls = calls_of(self._machine)
@@ -56,9 +64,15 @@ class Checker:
         if isinstance(call, MessageFailure):
             return call
         method, calls = self._machine._trioraft_methods.get(call.name), calls_of(self._machine)
+        body = body_of(self._machine, call) if has_typed(call.arguments) else None
         try:
-            if isinstance(method, Command) and _takes_typed(method, call):
+            if body is not None and isinstance(method, Command):
                 call = await calls.caller.admit(calls.check(call.name), call, method)
+            elif body is not None:
+                group = calls.check(call.name)
+                call = call._replace(
+                    arguments=await calls.caller.for_level(group, body, call.arguments)
+                )
         except (VersionError, WireError) as error:
             return MessageFailure.of(error)
         try:
@@ -67,12 +81,6 @@ class Checker:
         except Exception as error:  # noqa: BLE001  # unpacking an argument runs code of the user
             return MessageFailure.of(error)
         return encoded
-
-
-def _takes_typed(method: Command[..., Any], call: Call) -> bool:
-    """Whether a call has typed arguments, for a body that this code has."""
-    body = method.bodies.get(call.version)
-    return body is not None and body.takes(call.arguments) and has_typed(call.arguments)
 
 
 def _is_not_in_use(failure: MessageFailure) -> bool:

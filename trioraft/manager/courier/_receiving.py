@@ -121,10 +121,13 @@ async def _resolve(checker: Checker, message: list[Any]) -> tuple[list[Any], Mes
             if isinstance(call, MessageFailure):
                 return _without_arguments(message), call
             return ["call", call, handler], None
-        case ["prepare", _, steps]:
+        case ["prepare", key, steps]:
+            checked = []
             for step in steps:
-                if isinstance(failure := await checker.check_step(step), MessageFailure):
-                    return _without_arguments(message), failure
+                if isinstance(found := await checker.check_step(step), MessageFailure):
+                    return _without_arguments(message), found
+                checked.append(found)
+            return ["prepare", key, checked], None
     return message, None
 
 

@@ -15,6 +15,7 @@ import trio
 from ..._errors import BusyError, OutcomeUnknownError, RaftError, explain
 from ..._types import GroupId
 from ...replicated.exchange import Channel, Exchange, Message, MessageFailure, Position
+from ._older import call_deliver
 from ._replica import BATCH_MAX, Replica, take_batch
 from ._routes import Routes, UnusableTargetError
 from ._tasks import Backoff, Tasks
@@ -168,9 +169,7 @@ class Sender:
         answer: dict[str, Any] | None = None
         try:
             with trio.move_on_after(_CALL_TIMEOUT):
-                answer = await route.connection.call(
-                    "deliver", target.group_id, target.incarnation, place, rows
-                )
+                answer = await call_deliver(route, place, rows)
         except RaftError:
             self._routes.forget(channel.target)
             raise

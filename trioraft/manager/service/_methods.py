@@ -104,5 +104,6 @@ METHODS: Final[dict[str, Method]] = {
     "wait-applied": Method(_reads.wait_applied, "query", of_group=True),
     "tail": Method(_reads.tail, "query", of_group=True),
     "deliver": Method(deliver, "operate", of_group=True, is_for_nodes=True),
+    "deliver-finished": Method(deliver, "operate", of_group=True, is_for_nodes=True),
     "drain": Method(drain, "operate", of_group=True, is_for_nodes=True),
 }

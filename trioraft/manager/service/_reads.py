@@ -8,8 +8,8 @@ import trio
 
 from ..._errors import BusyError, ConfigError, NotLeaderError, repr_of
 from ..._types import GroupId, Index
-from ...group import AppliedEntry, LocalGroup, ReadLevel
-from ...replicated import calls_of
+from ...group import AppliedEntry, LocalGroup, RaftGroup, ReadLevel
+from ...replicated import calls_of, convert_question
 from .._parts import NodeParts
 from ._arguments import check_index, group_of, object_of
 
@@ -30,12 +30,17 @@ async def read(
         after: an index that the client has already seen. The result never reflects an older state.
     """
     group = parts.replicas.get(group_id)
-    object_of(group)
+    question = _converted(group, question)
     if level != "stale":
         return [await group.read(question, level=level), 0]
     await _catch_up(parts, group_id, after)
     found = await group.read(question, level="stale")
     return [found.value, found.applied_index]
+
+
+def _converted(group: RaftGroup, question: Any) -> Any:
+    machine = object_of(group)
+    return convert_question(machine, question) if calls_of(machine).checks_arguments else question
 
 
 async def _catch_up(parts: NodeParts, group_id: GroupId, after: Index) -> None:
@@ -67,7 +72,7 @@ async def wait(
     local = cast(LocalGroup, calls_of(object_of(group)).group)
     try:
         await (_catch_up(parts, group_id, after) if level == "stale" else group.read_barrier())
-        attempt = await local.wait_here(question)
+        attempt = await local.wait_here(_converted(group, question))
     except BusyError as error:  # to the client, that would mean too many waiters, and is final
         raise NotLeaderError(None, str(error)) from error
     if attempt is None:

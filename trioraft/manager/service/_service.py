@@ -30,7 +30,7 @@ from ..._errors import (
 )
 from ..._types import DIRECTORY, GroupKey, NodeId
 from ...group import RaftGroup, driver_of
-from ...replicated import calls_of, check_call
+from ...replicated import Replicated, calls_of, check_call
 from ...sessions import (
     OWNERS_LEVEL,
     QueryWaiter,
@@ -49,6 +49,7 @@ from .._operations import Operations
 from . import _plans
 from ._access import Access, covers
 from ._arguments import object_of, recreated_error
+from ._converter import RequestConverter
 from ._methods import METHODS, Method
 
 _REPORTS: Final = frozenset({"status", "groups", "nodes", "backup-keep"})
@@ -80,6 +81,7 @@ class NodeService:
         self._operations, self._parts = operations, operations.parts
         self._access = Access(operations.parts, clients)
         self._relay: Relay | None = None
+        self._converter = RequestConverter()
 
     def is_operator(self, client: str) -> bool:
         """Whether the client with this name may use the reserved connections."""
@@ -256,7 +258,10 @@ class NodeService:
         machine = object_of(group)
         if group.key != key:
             raise recreated_error(self._parts, group, key)
+        converts = calls_of(machine).checks_arguments
         if kind is not RequestKind.SESSION:
+            if converts:
+                payload = self._converter.query(group, payload)
             if caller.name is not None:
                 payload = _plans.own_encoded_question(caller.name, payload)
             return group, payload
@@ -266,21 +271,30 @@ class NodeService:
             # or disable eviction.
             payload = encode_open(group.config.sessions_max)
         elif (command := command_of(payload)) is not None:
-            if len(command) > group.config.entry_bytes_max:
-                raise EntryTooLargeError(
-                    f"the command has {len(command)} bytes; entry_bytes_max of group {group.id} is"
-                    f" {group.config.entry_bytes_max}"
-                )
-            # NB: an unknown command would stop every replica.
-            announced = partial(self._parts.node.versions.announced, driver_of(group))
-            if (name := check_call(machine, command, announced)) and caller.name is not None:
-                self._access.check(caller.name, f"{name}()", "operate", key.group_id)
-            own = command if caller.name is None else _plans.own_command(caller.name, command)
+            self._check_command(caller, group, machine, command)
+            own = self._converter.command(group, command) if converts else command
+            if own is not command:
+                self._check_command(caller, group, machine, own)
+            if caller.name is not None:
+                own = _plans.own_command(caller.name, own)
             if own is not command:
                 payload = payload.removesuffix(command) + own
         if caller.name is not None and driver_of(group).leader_supports(OWNERS_LEVEL):
             payload = with_owner(caller.name, payload)
         return group, payload
+
+    def _check_command(
+        self, caller: Caller, group: RaftGroup, machine: Replicated, command: bytes
+    ) -> None:
+        if len(command) > group.config.entry_bytes_max:
+            raise EntryTooLargeError(
+                f"the command has {len(command)} bytes; entry_bytes_max of group {group.id} is"
+                f" {group.config.entry_bytes_max}"
+            )
+        # NB: an unknown command would stop every replica.
+        announced = partial(self._parts.node.versions.announced, driver_of(group))
+        if (name := check_call(machine, command, announced)) and caller.name is not None:
+            self._access.check(caller.name, f"{name}()", "operate", group.id)
 
     def _check_group(self, group_id: Any) -> None:
         if type(group_id) is not int:

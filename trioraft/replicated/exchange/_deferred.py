@@ -19,12 +19,14 @@ from ..._errors import (
     EntryTooLargeError,
     RaftError,
     ResultError,
+    VersionError,
     WireError,
     class_of,
     repr_of,
 )
 from ...wire import decode_value, encode_value
 from .._checking import BYTES_MAX
+from .._converting import convert_call
 from .._methods import Body, Call, Command, Query
 from .._results import is_refusal, is_unknown, open_answer
 from ..values import FINISHED_LEVEL, is_typed, without_defaults
@@ -103,7 +105,9 @@ def defer(
         raise ConfigError(f"{method.body.name}() is for operators, and must be called directly")
     args, kwargs, _ = method.convert(machine, args, kwargs)
     level = FINISHED_LEVEL if sender is None else sender.level
-    pack_one = functools.partial(Body.pack_one, level=level)
+    pack_one: _PackOne = functools.partial(Body.pack_one, level=level)
+    if sender is not None and sender.is_strict and level >= FINISHED_LEVEL:
+        pack_one = Body.pack_exactly
     call = encode_value([method.name, *_pack(method, args, kwargs, pack_one)])
     if len(call) > BYTES_MAX:
         raise EntryTooLargeError(
@@ -162,8 +166,8 @@ def name_of(deferred: bytes) -> str:
 
 
 def resolve(machine: Replicated, deferred: bytes) -> Call | MessageFailure:
-    """Match a deferred call with the newest body in use that takes its arguments. Check the
-    result with `check_call` before it is proposed.
+    """Match a deferred call with the newest body in use that takes its arguments, and convert those
+    for a strict group. Check the result with `check_call` before it is proposed.
     """
     name, positional, named = decode_value(deferred)
     method, version = machine._trioraft_methods.get(name), machine._trioraft.version
@@ -174,8 +178,12 @@ def resolve(machine: Replicated, deferred: bytes) -> Call | MessageFailure:
     for number, body in sorted(method.bodies.items(), reverse=True):
         if number <= version < retired.get(body, version + 1):
             arguments = _complete(body, positional, named)
-            if arguments is not None:
-                return Call(name, number, arguments)
+            if arguments is None:
+                continue
+            try:
+                return convert_call(machine, Call(name, number, arguments))
+            except (VersionError, WireError) as error:
+                return MessageFailure.of(error)
     text = f"{owner}.{name}() does not take these arguments in version {version}, which is in use"
     return MessageFailure("VersionError", text)
 

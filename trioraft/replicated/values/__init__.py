@@ -8,6 +8,7 @@ Modules:
 - `_values`: serializable values and `SortedDict`.
 - `_typed`, `_instances` and `_annotated`: packing of all other values, by their annotations.
 - `_finished`: packing of values whose validators must not run again.
+- `_conforming`: makes the arguments for a strict group match their annotations.
 - `_conversion`: reads annotations, and converts between values and their plain form.
 - `_freezing`: point-in-time copies of the state.
 - `_columns`: fast paths for the items of a large attribute.
@@ -28,6 +29,7 @@ from ._columns import (
     header as header,
     unpack_items as unpack_items,
 )
+from ._conforming import conform as conform, conforming_types as conforming_types
 from ._conversion import (
     ANYTHING as ANYTHING,
     Choice as Choice,

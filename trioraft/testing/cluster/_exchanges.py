@@ -15,6 +15,7 @@ from typing import Any, TypeAlias
 from ..._types import GroupId, Index
 from ...replicated import Call, CallCodec
 from ...replicated.exchange import PREFIX
+from ...replicated.values import is_finished, is_typed
 from ...wire import decode_value, encode_value
 from ._history import NEVER, History, Moment, comparable, describe, without_defaults
 from ._trace import Trace
@@ -103,7 +104,7 @@ def check_messages(
         for target, theirs in traces.items():
             received = [call for sender, call in theirs.received if sender == source]
             sent = [each for each in trace.sent if each[0] in (target, names.get(target))]
-            wrong = _first_unsent(sent, received)
+            wrong = _first_unsent(sent, received, theirs.converts)
             if wrong is not None:
                 histories[target].violate(
                     "messages are applied once",
@@ -117,7 +118,9 @@ def check_messages(
             histories[source].violate("messages are applied once", text)
 
 
-def _first_unsent(sent: list[tuple[GroupId | str, bytes]], received: list[Call]) -> Call | None:
+def _first_unsent(
+    sent: list[tuple[GroupId | str, bytes]], received: list[Call], converts: bool
+) -> Call | None:
     """Return the first received call that is not among the remaining sent ones."""
     calls = [decode_value(deferred) for _, deferred in sent]
     if len({address for address, _ in sent}) > 1:
@@ -126,15 +129,25 @@ def _first_unsent(sent: list[tuple[GroupId | str, bytes]], received: list[Call])
         received = sorted(received, key=lambda call: call.name)
     remaining = iter(calls)
     for call in received:
-        if not any(_fits(call, *each) for each in remaining):
+        if not any(_fits(call, converts, *each) for each in remaining):
             return call
     return None
 
 
-def _fits(call: Call, name: str, positional: list[Any], named: dict[str, Any]) -> bool:
+def _fits(
+    call: Call, converts: bool, name: str, positional: list[Any], named: dict[str, Any]
+) -> bool:
     """Whether a call is a deferred one, to which the target has added its defaults."""
     given = dict(zip(call.arguments, positional, strict=False)) | named
-    applied = {key: call.arguments.get(key) for key in given}
+    if converts:  # only finished values are certain to arrive as they were sent
+        given = {key: packed for key, packed in given.items() if is_finished(packed)}
+    applied = {key: _untagged(call.arguments.get(key)) for key in given}
+    given = {key: _untagged(packed) for key, packed in given.items()}
     return call.name == name and (
         encode_value(without_defaults(applied)) == encode_value(without_defaults(given))
     )
+
+
+def _untagged(packed: Any) -> Any:
+    """Drop the tag of a typed argument, which follows the feature level of each group."""
+    return packed[1] if is_typed(packed) else packed

@@ -40,6 +40,8 @@ class Trace:
     """The address and the deferred call of each message."""
     received: list[tuple[GroupId, Call]] = attrs.Factory(list)
     """The source and the call of each message."""
+    converts: bool = False
+    """Whether the arguments of received messages may have been converted."""
     failed: int = 0
     """How many of the sent messages have failed."""
     timers: int = 0
@@ -186,6 +188,7 @@ class _TracedExchange(Exchange):
         super().handle_failure(*arguments, **options)
 
     def _run_message(self, at: ApplyContext, source: GroupId, encoded: bytes, *rest: Any) -> None:
+        self._tracer.trace.converts |= self._machine._trioraft.checks_arguments
         self._tracer.trace.received.append((source, CallCodec().decode(encoded)))
         self._tracer.run_uncalled(super()._run_message, at, source, encoded, *rest)
 
