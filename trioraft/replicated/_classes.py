@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import inspect
 import re
 from typing import TYPE_CHECKING, Any, Final
 
 from .._errors import VersionError
 from .._machine import StateMachine
+from .._platform import annotations_of
 from ._bytecode import exchange_users
 from ._methods import Command, Method, Query
 from ._mistakes import watch_plain_methods
@@ -86,10 +86,7 @@ def _is_constant(cls: type[Replicated], name: str) -> bool:
     private = f"_{cls.__name__.lstrip('_')}__"  # name mangling, as for `__PRICES`
     if name.removeprefix(private).isupper():
         return True
-    try:
-        hint = inspect.get_annotations(cls).get(name)
-    except NameError:  # Python 3.14+: an annotation has a forward reference
-        return True
+    hint = annotations_of(cls).get(name)
     return re.search(r"\b(ClassVar|Final)\b", str(hint)) is not None
 
 

@@ -10,7 +10,6 @@ import contextlib
 import functools
 import importlib
 import importlib.util
-import inspect
 import itertools
 import math
 import sys
@@ -24,6 +23,7 @@ from typing import Any, Final, TypeAlias
 
 from .._errors import ResultError, WireError
 from .._machine import ApplyContext, StateMachine
+from .._platform import signature_of
 from ..objects import ReplicatedDatabase
 from ..replicated import (
     Call,
@@ -111,7 +111,7 @@ def find_shared(kind: type[Replicated]) -> Shared:
                 found[f"{base.__name__}.{key}"] = vars(base), key
                 functions += _functions_of(value)
     for function in functions:  # the list grows during the loop
-        for parameter in inspect.signature(function).parameters.values():
+        for parameter in signature_of(function).parameters.values():
             name = f"the default of {parameter.name!r} in {function.__qualname__}()"
             found[name] = {"": parameter.default}, ""
         for key in _names_in(function.__code__):

@@ -8,6 +8,7 @@ import warnings
 from typing import TYPE_CHECKING, Any
 
 from .._deprecation import INTERNAL, deprecated
+from .._platform import signature_of
 from .._types import NodeId
 
 if TYPE_CHECKING:
@@ -19,7 +20,7 @@ def adapt_subclass(cls: type) -> None:
     set_address: Any = vars(cls).get("set_address")
     if inspect.isfunction(set_address) and not any(
         parameter.kind is parameter.VAR_POSITIONAL
-        for parameter in inspect.signature(set_address).parameters.values()
+        for parameter in signature_of(set_address).parameters.values()
     ):
 
         @functools.wraps(set_address)
