@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from .._errors import ConfigError, WireError, repr_of
 from ..replicated import DEPTH_MAX, pack, with_advice
+from ..replicated.values._conversion import without_numpy
 from ._collections import KEY_BYTES_MAX, check_key, check_key_size
 
 BATCH_MAX: Final = 1000
@@ -63,7 +64,7 @@ def name_bad_value(put: dict[str, Any]) -> None:
     """Raise a `WireError` that names the key of a value that is not serializable, if any."""
     for key, value in put.items():
         try:
-            pack(value, f"the value of key {repr_of(key)}", DEPTH_MAX - 1)
+            pack(without_numpy(value), f"the value of key {repr_of(key)}", DEPTH_MAX - 1)
         except WireError as error:
             advice = "name the value type where you create or open the map: Map[Order]"
             raise with_advice(error, advice) from None

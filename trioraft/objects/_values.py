@@ -1,7 +1,8 @@
 """What ``Map[Order]`` and ``Queue[Order]`` mean at run time.
 
 Values are converted at the caller, and the group stores their plain form. So replicas need neither
-the class nor a feature level, and typed and untyped callers can share a group.
+the class nor a feature level, and typed and untyped callers can share a group. A caller that is a
+command converts as its own group's feature level requires, because replicas must agree on that.
 
 ``Map[Order]`` is a subclass of `Map` that is also named ``Map``. It therefore works wherever a
 class does, and nodes, which know classes by name, see no difference. If the values need no
@@ -20,8 +21,7 @@ from typing import Any, ClassVar, Final, TypeVar, cast
 
 from .._errors import WireError, repr_of
 from ..replicated import (
-    DEPTH_MAX,
-    STORED_DEPTH_MAX,
+    Calls,
     Command,
     Converter,
     Method,
@@ -32,6 +32,8 @@ from ..replicated import (
     converter_for,
     pack,
 )
+from ..replicated.values._limits import LIBRARY_LEVEL
+from ..replicated.values._shared import check_shared, from_shared, to_shared
 
 T = TypeVar("T")
 
@@ -57,27 +59,40 @@ class Values:
 
     @functools.cached_property
     def _converter(self) -> Converter | None:
+        return self._read(LIBRARY_LEVEL)
+
+    @functools.cached_property
+    def _older_converter(self) -> Converter | None:
+        return self._read(0)
+
+    def _read(self, level: int) -> Converter | None:
         # NB: read at first use, when forward references and `register_type` have had their turn.
         module = sys.modules.get(self._module or "")
-        converter = converter_for(self._annotation, None if module is None else module.__dict__)
+        names = None if module is None else module.__dict__
+        converter = converter_for(self._annotation, names, level)
         is_ignored = converter.is_plain and not _has(converter, Unsupported)
         return None if is_ignored else converter
 
-    def encode(self, value: Any, path: str) -> Any:
-        """Return the plain form of a value.
+    def encode(self, value: Any, path: str, sender: Calls | None = None) -> Any:
+        """Return the stored form of a value.
+
+        Args:
+            sender: the object whose command passes the value to a timer or a message.
 
         Raises:
             WireError: it does not fit the type.
         """
-        if self._converter is None:
+        level = LIBRARY_LEVEL if sender is None else sender.level
+        converter = self._converter if level >= LIBRARY_LEVEL else self._older_converter
+        if converter is None:
             return value
         try:
             pack(value, path)
         except WireError:
-            return self._converter.convert_shared(value, path, DEPTH_MAX, encode=True)
+            return to_shared(converter, value, path, level)
         # A serializable value is stored as it is, as by an untyped caller, if it can be read back.
-        if not self._converter.is_plain:
-            self._converter.convert_shared(value, path, STORED_DEPTH_MAX, encode=False)
+        if not converter.is_plain:
+            check_shared(converter, value, path, level, validate=not (sender and sender.is_strict))
         return value
 
     def decode(self, plain: Any, key: str, version: int | None, advice: str) -> Any:
@@ -90,7 +105,7 @@ class Values:
             return plain
         path = "body" if version is None else "value"
         try:
-            return self._converter.convert_shared(plain, path, STORED_DEPTH_MAX, encode=False)
+            return from_shared(self._converter, plain, path)
         except WireError as cause:
             what = f"{'job' if version is None else 'key'} {repr_of(key)}"
             error = StoredValueError(
@@ -214,16 +229,20 @@ class _Converting:
         return unbound
 
     def convert(
-        self, machine: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self,
+        machine: Any,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        sender: Calls | None = None,
     ) -> tuple[tuple[Any, ...], dict[str, Any], Callable[[Any], Any]]:
         """See `Method.convert`."""
         values = (self.owner if machine is None else machine)._trioraft_values
         if (name := self.encoded) is not None:
             position = cast("Method[..., Any]", self).body.names.index(name)
             if name in kwargs:
-                kwargs = kwargs | {name: values.encode(kwargs[name], name)}
+                kwargs = kwargs | {name: values.encode(kwargs[name], name, sender)}
             elif position < len(args):
-                value = values.encode(args[position], name)
+                value = values.encode(args[position], name, sender)
                 args = (*args[:position], value, *args[position + 1 :])
         decode = self.decode
         return args, kwargs, lambda result: result if decode is None else decode(values, result)

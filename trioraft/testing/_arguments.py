@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from .._errors import WireError
 from ..replicated import Body, Converter, Method, Replicated, pack, to_plain_form
+from ..replicated.values._conversion import SECRETS
+from ..replicated.values._typed import LEAF
+
+_MASK: Final = "**********"
 
 
 def converter_of(
@@ -44,7 +48,21 @@ def pack_argument(
 
 def show_arguments(arguments: dict[str, Any]) -> str:
     """Format packed arguments as keywords. Typed values appear in their plain form."""
-    return ", ".join(f"{name}={to_plain_form(value)!r}" for name, value in arguments.items())
+    shown = without_secrets(arguments)
+    return ", ".join(f"{name}={to_plain_form(value)!r}" for name, value in shown.items())
+
+
+def without_secrets(packed: Any) -> Any:
+    """Return a packed value for a message. Encoded calls inside it are masked as a whole."""
+    if type(packed) is dict:
+        return {key: without_secrets(item) for key, item in packed.items()}
+    if type(packed) is bytes and any(name.encode() in packed for name in SECRETS):
+        return _MASK
+    if type(packed) is not list:
+        return packed
+    if len(packed) == 3 and packed[0] == LEAF and str(packed[1]).removeprefix("|") in SECRETS:
+        return [*packed[:2], _MASK]
+    return [*map(without_secrets, packed)]
 
 
 def _encode(kind: type[Replicated], method: Method[..., Any], name: str, value: Any) -> Any:

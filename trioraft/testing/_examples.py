@@ -46,6 +46,18 @@ _POOLS: Final[dict[Any, tuple[Any, ...]]] = {
     ),
 }
 
+_ADDRESSES: Final = {
+    f"IPv{version}{name}": tuple(pattern.format(number) for number in range(1, 5))
+    for version, name, pattern in (
+        (4, "Address", "192.0.2.{}"),
+        (4, "Interface", "192.0.2.{}/24"),
+        (4, "Network", "10.{}.0.0/16"),
+        (6, "Address", "2001:db8::{}"),
+        (6, "Interface", "2001:db8::{}/32"),
+        (6, "Network", "2001:db8:{}::/48"),
+    )
+}
+
 _ATTEMPTS: Final = 100
 """How often a value is generated again if a validator or a hook rejects it."""
 
@@ -89,6 +101,12 @@ def draw(converter: Converter, rng: random.Random, depth: int = 0) -> Any:
         case Custom():
             stored = converter.stored
             return _accepted(converter, lambda: converter._decode(draw(stored, rng, depth + 1)))
+    if converter.is_of_library:
+        (form,) = converter.forms
+        plain = rng.choice(_ADDRESSES.get(converter.name) or _POOLS[form])
+        if form is int:
+            plain %= 128  # which fits each of numpy's integers
+        return converter.from_plain(plain, converter.name)
     pool = _POOLS.get(getattr(converter, "kind", None))
     if pool is None:
         raise NoExampleError(f"there are no examples of {converter.name}")

@@ -13,6 +13,7 @@ from functools import cached_property, lru_cache
 from types import FrameType, ModuleType
 from typing import Any, Final, get_origin
 
+from ..._platform import annotations_of, signature_of
 from ._conversion import (
     ANYTHING,
     Alias,
@@ -24,9 +25,9 @@ from ._conversion import (
     Items,
     TypedKeys,
     Union,
-    annotations_of,
     converter_for,
 )
+from ._limits import LIBRARY_LEVEL
 
 RESULT: Final = "return"
 """The name of a function's result among its annotations."""
@@ -39,41 +40,42 @@ class Annotations:
         """Call this while `owner` is being defined, so that local types are in reach."""
         self._owner: Final = owner
         self._locals: Final = _local_types(owner.__qualname__)
-        self._converters: dict[str, Converter] = {}
+        self._converters: dict[tuple[str, bool], Converter] = {}
 
     @cached_property
     def declared(self) -> dict[str, Any]:
         """The annotations by name, as they were written."""
         return annotations_of(self._owner)
 
-    def converter(self, name: str) -> Converter:
-        """Return the converter for a parameter, `RESULT` or attribute."""
-        if (found := self._converters.get(name)) is None:
-            found = self._converters[name] = self._read(name)
+    def converter(self, name: str, level: int = LIBRARY_LEVEL) -> Converter:
+        """Return the converter for a parameter, `RESULT` or attribute; see `converter_for`."""
+        key = name, level >= LIBRARY_LEVEL
+        if (found := self._converters.get(key)) is None:
+            found = self._converters[key] = self._read(name, level)
         return found
 
-    def _read(self, name: str) -> Converter:
+    def _read(self, name: str, level: int) -> Converter:
         if name not in self.declared:
             return ANYTHING
         owner, annotation = self._owner, self.declared[name]
         if isinstance(owner, type):
             module = getattr(sys.modules.get(owner.__module__), "__dict__", {})
             nested = {key: item for key, item in vars(owner).items() if _is_type(item)}
-            return converter_for(annotation, {**module, **self._locals, **nested})
-        parameter = inspect.signature(owner).parameters.get(name)
+            return converter_for(annotation, {**module, **self._locals, **nested}, level)
+        parameter = signature_of(owner).parameters.get(name)
         if parameter is not None and parameter.kind is parameter.VAR_POSITIONAL:
             annotation = tuple[annotation, ...]  # type: ignore[valid-type]  # built at run time
         elif parameter is not None and parameter.kind is parameter.VAR_KEYWORD:
             annotation = dict[str, annotation]  # type: ignore[valid-type]  # as above
         module = getattr(inspect.unwrap(owner), "__globals__", {})
-        return converter_for(annotation, {**module, **self._locals})
+        return converter_for(annotation, {**module, **self._locals}, level)
 
 
-def attribute_converter(kind: type | None, name: str) -> Converter:
+def attribute_converter(kind: type | None, name: str, level: int = LIBRARY_LEVEL) -> Converter:
     """Return the converter for a state attribute of a class."""
     for each in _of_bases(kind):
         if name in each.declared:
-            return each.converter(name)
+            return each.converter(name, level)
     return ANYTHING
 
 
@@ -122,7 +124,7 @@ class Place:
         self.leaves: Final = [
             each
             for each in members
-            if each.changes_values and not isinstance(each, Instance | Items | Entries)
+            if not isinstance(each, Instance | Items | Entries) and each.changes_values
         ]
         """The converters for values without parts: enums, `Decimal`, registered types, etc."""
         self._items: Final = [each for each in members if isinstance(each, Items)]

@@ -21,7 +21,7 @@ from ...replicated._results import version_of
 from ...replicated.exchange import PREFIX
 from ...replicated.values._typed import RECORD
 from ...wire import decode_value, encode_value
-from .._arguments import show_arguments
+from .._arguments import show_arguments, without_secrets
 from .._violation import PropertyViolation
 
 
@@ -92,7 +92,9 @@ class RecordedCall:
 
 def describe(name: str, arguments: dict[str, Any]) -> str:
     """Format a call as source code, truncating long arguments."""
-    shown = repr(arguments) if name.startswith(PREFIX) else show_arguments(arguments)
+    shown = (
+        repr(without_secrets(arguments)) if name.startswith(PREFIX) else show_arguments(arguments)
+    )
     return f"{name}({shown[:200]})"
 
 

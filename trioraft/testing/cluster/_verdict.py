@@ -33,7 +33,8 @@ from ..._errors import explain
 from ..._machine import Digest
 from ..._types import GroupId, Index, NodeId
 from ...replicated import Call, Replicated, calls_of, open_answer
-from ...wire import encode_value
+from ...wire import decode_value, encode_value
+from .._arguments import without_secrets
 from .._histories import Placeable, find_misplaced
 from ._exchanges import check_messages, check_transactions
 from ._groups import Groups
@@ -287,7 +288,8 @@ class _Replay:
 
     def _show_result(self, query: RecordedCall) -> str:
         try:
-            return repr(open_answer(query.answer, self.machine.declared_errors, query.name, 0))
+            answer = encode_value(without_secrets(decode_value(query.answer)))
+            return repr(open_answer(answer, self.machine.declared_errors, query.name, 0))
         except Exception as error:  # noqa: BLE001  # an error is a result too
             return explain(error)
 

@@ -21,14 +21,16 @@ Modules:
 
 - `_converter`: the base class, its limits and its errors.
 - `_annotations`: from an annotation to its converter, and the registry of custom types.
-- `_scalars`, `_times`, `_containers`, `_unions`, `_records`, `_pydantic`, `_custom`: one
-  family of converters each.
+- `_scalars`, `_times`, `_containers`, `_unions`, `_records`, `_pydantic`, `_libraries`,
+  `_custom`: one family of converters each.
+- `_numpy`: numpy's scalars where Python's are expected.
 """
 
 from ._annotations import converter_for as converter_for, register_type as register_type
 from ._containers import Entries as Entries, FixedTuple as FixedTuple, Items as Items
 from ._converter import (
     ANYTHING as ANYTHING,
+    SECRETS as SECRETS,
     Anything as Anything,
     ConversionError as ConversionError,
     Converter as Converter,
@@ -36,6 +38,8 @@ from ._converter import (
     Unsupported as Unsupported,
 )
 from ._custom import Custom as Custom
+from ._libraries import library_converter as library_converter, numpy_converter as numpy_converter
+from ._numpy import NUMPY as NUMPY, python_scalar as python_scalar, without_numpy as without_numpy
 from ._pydantic import Model as Model
 from ._records import (
     Field as Field,
@@ -43,7 +47,6 @@ from ._records import (
     Record as Record,
     Struct as Struct,
     TypedKeys as TypedKeys,
-    annotations_of as annotations_of,
 )
 from ._scalars import Choice as Choice
 from ._unions import Alias as Alias, Union as Union

@@ -19,10 +19,13 @@ from typing import Any, Final, TypeVar
 import attrs
 
 from ...._errors import ConfigError, explain
+from ...._platform import annotations_of
+from .._limits import LIBRARY_LEVEL
 from .._values import SortedDict
 from ._containers import Entries, FixedTuple, Items, Members, SortedEntries
 from ._converter import ANYTHING, NONE, SCALARS, Converter, Unsupported
 from ._custom import Custom
+from ._libraries import address_versions, library_converter
 from ._pydantic import (
     FORBIDDEN,
     imports_code,
@@ -32,7 +35,7 @@ from ._pydantic import (
     model_converter,
     special_converter,
 )
-from ._records import MISSING, Attrs, Dataclass, Struct, Tuple, TypedKeys, annotations_of
+from ._records import MISSING, Attrs, Dataclass, Struct, Tuple, TypedKeys
 from ._scalars import SCALAR_CONVERTERS, Choice, Flags
 from ._times import TIME_CONVERTERS
 from ._unions import Alias, Union
@@ -59,7 +62,8 @@ _MAPPINGS: Final[dict[Any, type]] = {
 _WRAPPERS: Final = {"Annotated", "Final", "ClassVar", "Required", "NotRequired", "ReadOnly"}
 """Constructs that stand for their first argument, whether from `typing` or `typing_extensions`."""
 
-_registered: Final[dict[type, Converter]] = {}
+_registered: Final[dict[tuple[type, bool], Converter]] = {}
+"""By class, and by whether library types are supported."""
 
 
 def register_type(
@@ -67,14 +71,15 @@ def register_type(
 ) -> None:
     """Make a class usable in the annotations of replicated objects, and in ``Map[...]``::
 
-        trioraft.register_type(IPv4Address, str, encode=str, decode=IPv4Address)
+        trioraft.register_type(Fraction, str, encode=str, decode=Fraction)
 
     Call it when the module is imported, in every process that uses the class. Both functions must
     be deterministic. A value for which ``decode(encode(value))`` is not equal and of the same class
     is rejected with `WireError`, as is one for which either function raises.
 
     Args:
-        kind: the class. If it is a dataclass or an enum, this replaces its usual conversion.
+        kind: the class. If it is supported already, such as a dataclass or `Path`, this replaces
+            its usual conversion.
         stored_as: any supported annotation, such as `str` or ``tuple[int, int]``.
         encode: converts an instance of `kind` to `stored_as`.
         decode: converts it back.
@@ -91,39 +96,46 @@ def register_type(
         raise ConfigError(f"{kind.__name__} cannot be stored as itself: name a type such as str")
     if not all(map(callable, (encode, decode))):
         raise ConfigError("encode and decode must be functions of one argument")
-    stored = partial(converter_for, stored_as)
-    _registered[kind] = Custom(kind.__name__, kind, stored, encode, decode)
+    for level in (0, LIBRARY_LEVEL):
+        stored = partial(converter_for, stored_as, level=level)
+        _registered[kind, level > 0] = Custom(kind.__name__, kind, stored, encode, decode)
     _cached.cache_clear()
     _for_class.cache_clear()
 
 
-def converter_for(annotation: Any, namespace: Mapping[str, Any] | None = None) -> Converter:
+def converter_for(
+    annotation: Any, namespace: Mapping[str, Any] | None = None, level: int = LIBRARY_LEVEL
+) -> Converter:
     """Return the converter for an annotation.
 
     Args:
         namespace: the names that strings in the annotation may use. The fields of a class are
             resolved in its own module. Results are cached only without a namespace.
+        level: the feature level that values are packed for. The default reads those of all levels.
     """
+    libraries = level >= LIBRARY_LEVEL
     if namespace is None:
         try:
             hash(annotation)
         except TypeError:
             pass
         else:
-            return _cached(annotation)
-    return _Scope(namespace or {}, {}).read(annotation)
+            return _cached(annotation, libraries)
+    return _Scope(namespace or {}, {}, libraries).read(annotation)
 
 
 @lru_cache(maxsize=4096, typed=True)
-def _cached(annotation: Any) -> Converter:
-    return _Scope({}, {}).read(annotation)
+def _cached(annotation: Any, libraries: bool) -> Converter:
+    return _Scope({}, {}, libraries).read(annotation)
 
 
 class _Scope:
     """The place of an annotation: the names and the type variables that it can use."""
 
-    def __init__(self, names: Mapping[str, Any], variables: dict[Any, Converter]) -> None:
-        self.names, self.variables = names, variables
+    def __init__(
+        self, names: Mapping[str, Any], variables: dict[Any, Converter], libraries: bool
+    ) -> None:
+        self.names, self.variables, self.libraries = names, variables, libraries
         self._aliases: dict[Any, Converter] = {}
 
     def evaluate(self, annotation: Any) -> Any:
@@ -158,7 +170,8 @@ class _Scope:
             return self.read(annotation.__supertype__)
         if type(alias := origin or annotation).__name__ == "TypeAliasType":
             bound = tuple(map(self.read, args))
-            inner = _Scope(_names_in(alias), dict(zip(alias.__type_params__, bound, strict=False)))
+            variables = dict(zip(alias.__type_params__, bound, strict=False))
+            inner = _Scope(_names_in(alias), variables, self.libraries)
             inner._aliases = self._aliases
             return self._read_alias((alias, bound), alias.__name__, inner, lambda: alias.__value__)
         if _is_union(annotation):
@@ -175,7 +188,8 @@ class _Scope:
         if origin is tuple and annotation is not typing.Tuple and ... not in args:  # noqa: UP006
             return _fixed_tuple(*map(self.read, args))
         if isinstance(kind := origin or annotation, type):
-            return _for_class(kind, tuple(self.read(arg) for arg in args if arg is not ...))
+            bound = tuple(self.read(arg) for arg in args if arg is not ...)
+            return _for_class(kind, bound, self.libraries)
         name = construct or type(annotation).__name__
         return Unsupported(name, f"{name} is not a supported annotation")
 
@@ -247,12 +261,16 @@ def _attributes(owner: Any) -> Mapping[str, Any]:
 
 
 @lru_cache(maxsize=4096)
-def _for_class(kind: Any, args: tuple[Converter, ...]) -> Converter:
+def _for_class(kind: Any, args: tuple[Converter, ...], libraries: bool) -> Converter:
     """Return the converter for a class, given those for its type arguments."""
     name = f"{kind.__name__}[{', '.join(arg.name for arg in args)}]" if args else kind.__name__
     first, second, *_ = *args, ANYTHING, ANYTHING
-    if (known := _registered.get(kind) or _SIMPLE.get(marked_type(kind) or kind)) is not None:
+    if known := _registered.get((kind, libraries)) or _SIMPLE.get(marked_type(kind) or kind):
         return known
+    if libraries and (known := library_converter(kind)):
+        return known
+    if libraries and (versions := address_versions(kind)):
+        return _union(frozenset(_for_class(each, (), libraries) for each in versions))
     if kind is tuple:
         return Items(f"tuple[{first.name}, ...]", (tuple,), first)
     if kind in _SEQUENCES:
@@ -272,7 +290,7 @@ def _for_class(kind: Any, args: tuple[Converter, ...]) -> Converter:
     if issubclass(kind, enum.Enum):
         return Choice(name, kind.__members__.values())
     if (record := _record_type(kind)) is not None:
-        return record(name, kind, _Hints(kind, args))
+        return record(name, kind, _Hints(kind, args, libraries))
     problem = f"{name} is not a supported type: describe it with trioraft.register_type"
     return special_converter(kind) or Unsupported(name, problem)
 
@@ -296,8 +314,8 @@ def _record_type(kind: type) -> Callable[[str, Any, _Hints], Converter] | None:
 class _Hints:
     """The annotations of a class and its bases, each in the scope of the class that declares it."""
 
-    def __init__(self, kind: type, args: tuple[Converter, ...]) -> None:
-        self._kind, self._args = kind, args
+    def __init__(self, kind: type, args: tuple[Converter, ...], libraries: bool) -> None:
+        self._kind, self._args, self._libraries = kind, args, libraries
 
     @cached_property
     def _scopes(self) -> dict[type, _Scope]:
@@ -305,8 +323,8 @@ class _Hints:
 
         def visit(kind: type, args: tuple[Converter, ...]) -> None:
             variables = dict(zip(getattr(kind, "__parameters__", ()), args, strict=False))
-            variables[typing.Self] = _for_class(self._kind, self._args)
-            scopes[kind] = scope = _Scope(_names_in(kind), variables)
+            variables[typing.Self] = _for_class(self._kind, self._args, self._libraries)
+            scopes[kind] = scope = _Scope(_names_in(kind), variables, self._libraries)
             for base in (*vars(kind).get("__orig_bases__", ()), *kind.__bases__):
                 origin = typing.get_origin(base) or base
                 if isinstance(origin, type) and origin not in scopes:

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 from typing import Any
 
+from .._values import StateDict
 from ._converter import (
     SCALARS,
     SEQUENCES,
@@ -142,7 +143,7 @@ class Entries(Converter):
         return (self.key, self.item)
 
     def encode(self, value: Any, depth: int, walk: Walk) -> Any:
-        if type(value) is not self.kind:
+        if (dict if type(value) is StateDict else type(value)) is not self.kind:
             raise self.wrong_type(value, self.kind)
         depth, pairs = self._enter(value, self._has_pairs, depth, walk), list[Any]()
         for key, item in value.items():
@@ -156,7 +157,7 @@ class Entries(Converter):
             try:
                 pairs.append([plain, self.item.encode(item, depth, walk)])
             except MisfitError as misfit:
-                misfit.steps.append(_step(plain, len(pairs)))
+                misfit.steps.append(self._step(plain, len(pairs)))
                 raise
         return pairs if self._has_pairs else self._collect(pairs, dict)
 
@@ -174,9 +175,13 @@ class Entries(Converter):
             try:
                 pairs.append((decoded, self.item.decode(item, depth, walk)))
             except MisfitError as misfit:
-                misfit.steps.append(_step(key, len(pairs)))
+                misfit.steps.append(self._step(key, len(pairs)))
                 raise
         return self._collect(pairs, self.kind)
+
+    def _step(self, key: Any, position: int) -> str:
+        is_shown = type(key) in SCALARS and not self.key.has_secrets
+        return f"[{show(key)}]" if is_shown else f".values()[{position}]"
 
     def _enter(self, entries: Any, has_pairs: bool, depth: int, walk: Walk) -> int:
         depth = walk.enter(len(entries), depth)
@@ -188,7 +193,8 @@ class Entries(Converter):
             try:
                 key = json.loads(key)
             except ValueError:
-                raise MisfitError(f"expected {self.key.name}, not {show(key)}") from None
+                shown = "str" if self.key.has_secrets else show(key)
+                raise MisfitError(f"expected {self.key.name}, not {shown}") from None
         return self.key.decode(key, depth, walk)
 
     def _collect(self, pairs: list[Any], kind: type) -> Any:
@@ -232,7 +238,3 @@ def _are_pairs(plain: Any) -> bool:
     return type(plain) in SEQUENCES and all(
         type(pair) in SEQUENCES and len(pair) == 2 for pair in plain
     )
-
-
-def _step(key: Any, position: int) -> str:
-    return f"[{show(key)}]" if type(key) in SCALARS else f".values()[{position}]"

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from ...._errors import WireError, explain
-from .._limits import STORED_DEPTH_MAX
+from .._limits import LIBRARY_LEVEL, STORED_DEPTH_MAX
+from .._values import StateDict
+from ._numpy import python_scalar
+
+if TYPE_CHECKING:
+    from ._records import Instance
 
 ITEMS_MAX: Final = 5_000_000
 """The default limit on the items in all containers of one value. Without it, a few lists that
@@ -17,6 +23,8 @@ refer to each other repeatedly would expand without end.
 NONE: Final = type(None)
 SCALARS: Final = frozenset[type]({NONE, bool, int, float, str, bytes})
 SEQUENCES: Final = frozenset[type]({list, tuple})
+SECRETS: Final = {"SecretStr": str, "SecretBytes": bytes}
+"""The names of pydantic's classes whose values no message may show, with their plain forms."""
 _INT_MIN: Final = -(2**64)
 _INT_MAX: Final = 2**64 - 1
 
@@ -54,19 +62,26 @@ class Walk:
         "choices",
         "depth_max",
         "is_lenient",
+        "is_loose",
         "is_verifying",
         "items",
         "items_max",
+        "level",
         "marks_defaults",
     )
 
-    def __init__(self, depth_max: int, items_max: int | None) -> None:
+    def __init__(self, depth_max: int, items_max: int | None, level: int = LIBRARY_LEVEL) -> None:
         self.depth_max, self.items_max, self.items = depth_max, items_max, 0
+        self.level = level
         self.marks_defaults = False
         """Whether records say which fields have their defaults, for readers that lack them."""
         self.is_lenient = False
         """Whether a `TypedDict` keeps unknown keys, and other records drop the unknown fields that
         have their defaults.
+        """
+        self.is_loose = False
+        """Whether a field keeps a serializable value that is not of its library type; see
+        `Record.convert_fields`.
         """
         self.is_verifying = False
         """Set while a decoded copy is encoded for comparison, which needs no second check."""
@@ -83,6 +98,18 @@ class Walk:
             text = f"the value has more than {self.items_max:,} items: split it"
             raise MisfitError(text, is_final=True)
         return depth + 1
+
+    def scalar(self, value: Any) -> Any:
+        """Return the Python scalar that stands for a value, or else the value itself."""
+        return python_scalar(value) if self.level >= LIBRARY_LEVEL else value
+
+    def finish(self, record: Instance, value: Any, plain: dict[str, Any], depth: int) -> bool:
+        """Complete the plain form of a record for `restore`, and return whether that was done."""
+        return False
+
+    def restore(self, record: Instance, plain: Any, depth: int) -> Any:
+        """Return a record that needs no constructor, or else `dataclasses.MISSING`."""
+        return dataclasses.MISSING
 
     def encode_copy(self, converter: Converter, value: Any, depth: int) -> Any:
         """Encode a value that was just decoded, for comparison with the original's plain form."""
@@ -102,6 +129,8 @@ class Converter:
     """The types that the plain form can have at its top level."""
     changes_values = True
     """Whether a value differs from its plain form, leaving aside the values inside it."""
+    is_of_library = False
+    """Whether it is one of `_libraries`."""
 
     def to_plain(
         self,
@@ -110,15 +139,16 @@ class Converter:
         *,
         depth_max: int = STORED_DEPTH_MAX,
         items_max: int | None = ITEMS_MAX,
+        level: int = LIBRARY_LEVEL,
     ) -> Any:
-        """Return the plain form of a value.
+        """Return the plain form of a value, at the feature level that this converter was made for.
 
         Raises:
             ConversionError: the value does not fit, would not be decoded as it is, or exceeds a
                 limit. The message starts with `path`.
         """
         try:
-            return self.encode(value, 0, Walk(depth_max, items_max))
+            return self.encode(value, 0, Walk(depth_max, items_max, level))
         except MisfitError as misfit:
             raise misfit.at(path) from misfit.__cause__
 
@@ -141,27 +171,20 @@ class Converter:
         except MisfitError as misfit:
             raise misfit.at(path) from misfit.__cause__
 
-    def convert_shared(self, value: Any, path: str, depth_max: int, *, encode: bool) -> Any:
-        """Like `to_plain` or `from_plain`, for a value that programs with different revisions of
-        the type share. Each can read it unless writing it back would lose something.
-        """
-        misfits = []
-        # NB: exact keys come first, because they tell the members of a union apart.
-        for is_lenient in (False, True):
-            walk = Walk(depth_max, ITEMS_MAX)
-            walk.marks_defaults, walk.is_lenient = True, is_lenient
-            try:
-                return (self.encode if encode else self.decode)(value, 0, walk)
-            except MisfitError as misfit:
-                misfits.append(misfit)
-                if misfit.is_final:
-                    break
-        raise misfits[0].at(path) from misfits[0].__cause__
-
     @cached_property
     def is_plain(self) -> bool:
         """Whether every value that fits is its own plain form."""
         return not any(each.changes_values for each in self.reachable())
+
+    @cached_property
+    def has_library_types(self) -> bool:
+        """Whether a value that fits can have a part that needs `LIBRARY_LEVEL`."""
+        return any(each.is_of_library for each in self.reachable())
+
+    @cached_property
+    def has_secrets(self) -> bool:
+        """Whether messages must not show a plain form."""
+        return any(each.is_of_library and each.name in SECRETS for each in self.reachable())
 
     def reachable(self) -> Iterator[Converter]:
         """Yield this converter and all that it uses, each once."""
@@ -212,10 +235,13 @@ class Anything(Converter):
             return checked_scalar(value)
         if kind is list or kind is tuple:
             return kind(convert_items(self.encode, value, depth, walk))
-        if kind is not dict:
+        if kind is not dict and kind is not StateDict:
+            if (scalar := walk.scalar(value)) is not value:
+                return checked_scalar(scalar)
             raise MisfitError(f"cannot convert {name_of(kind)}: {self.reason()}")
         depth, copy = walk.enter(len(value), depth), {}
-        for key, item in value.items():
+        for given, item in value.items():
+            key = given if type(given) in SCALARS else walk.scalar(given)
             if type(key) not in SCALARS:
                 raise MisfitError(f"cannot convert a {name_of(type(key))} key: {self.reason()}")
             try:

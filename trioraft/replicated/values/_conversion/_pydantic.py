@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final
 
 from ...._errors import full_name
@@ -93,6 +93,9 @@ class Model(Instance):
             default = MISSING if info.is_required() else info.default
             yield name, make_field(converter, default, info.default_factory)
 
+    def is_loose(self, *, encode: bool) -> bool:
+        return True  # pydantic checks the field
+
     def add_details(self, value: Any, plain: dict[str, Any], depth: int, walk: Walk) -> None:
         if extra := value.__pydantic_extra__:
             for name in extra:
@@ -105,14 +108,35 @@ class Model(Instance):
     def other_attributes(self, value: Any) -> dict[str, Any]:
         return {**super().other_attributes(value), **(value.__pydantic_private__ or {})}
 
-    def decode(self, plain: Any, depth: int, walk: Walk) -> Any:
-        given, extra = dict(self.untagged(plain, walk)), {}
+    @cached_property
+    def has_validators(self) -> bool:
+        return not self.kind.__pydantic_complete__ or _validates(self.kind.__pydantic_core_schema__)
+
+    def split(
+        self, plain: dict[Any, Any], depth: int, walk: Walk
+    ) -> tuple[dict[Any, Any], list[str], dict[str, Any]]:
+        """Split an untagged plain form into its fields, the unset names and the decoded extras."""
+        given, extra = dict(plain), {}
         unset = given.pop(UNSET, [])
         if type(unset) is not list or any(type(name) is not str for name in unset):
             raise MisfitError(f'"{UNSET}" must be a list of field names')
         if self.kind.model_config.get("extra") == "allow":
             extra = {name: given.pop(name) for name in list(given) if name not in self.fields}
             extra = ANYTHING.decode(extra, depth, walk)
+        return given, unset, extra
+
+    def enum_values(self, given: dict[Any, Any], depth: int, walk: Walk) -> dict[str, Any]:
+        """Return the fields that hold values, where their converters decode to enum members."""
+        return {
+            name: ANYTHING.decode(item, depth, walk)
+            for name, item in given.items()
+            if isinstance(self.fields[name].converter, _EnumValues)
+        }
+
+    def decode(self, plain: Any, depth: int, walk: Walk) -> Any:
+        if (restored := walk.restore(self, plain, depth)) is not MISSING:
+            return restored
+        given, unset, extra = self.split(self.untagged(plain, walk), depth, walk)
         values = self.convert_fields(given, depth, walk, encode=False)
         # pydantic does not validate defaults, so leave those to it.
         for name, field in self.fields.items():
@@ -135,6 +159,31 @@ class Model(Instance):
                 for step in reversed(first["loc"])
             ]
             raise MisfitError(f"not a valid {self.name}: {first['msg']}", *steps) from None
+
+
+_CHECKS: Final = frozenset({
+    "function", "post_init", "custom_init", "gt", "ge", "lt", "le", "multiple_of", "pattern",
+    "min_length", "max_length", "max_digits", "decimal_places", "now_op", "tz_constraint",
+    "strip_whitespace", "to_lower", "to_upper", "str_strip_whitespace", "str_to_lower",
+    "str_to_upper", "str_min_length", "str_max_length", "version",
+})  # fmt: skip
+"""The keys with which a core schema does more than check a type."""
+
+
+def _validates(schema: Any) -> bool:
+    """Whether a core schema has a validator or a constraint, also in a nested model."""
+    if type(schema) in (list, tuple):
+        return any(map(_validates, schema))
+    if type(schema) is not dict:
+        return False
+    for key, item in schema.items():
+        if key in _CHECKS and item is not None and item is not False:
+            return True
+        # The keys of "fields" are the user's.
+        inner = [*item.values()] if key == "fields" and type(item) is dict else item
+        if key not in ("serialization", "metadata", "default") and _validates(inner):
+            return True
+    return False
 
 
 def _has_only_enums(converter: Converter) -> bool:

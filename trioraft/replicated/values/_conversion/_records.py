@@ -2,7 +2,8 @@
 
 Every field is written, so a later change of a default does not change stored values. Decoding calls
 the constructor, which runs validators. If a class has such code, encoding decodes its own result
-once, and rejects a value that does not come back as it was.
+once, and rejects a value that does not come back as it was. `Walk.finish` and `Walk.restore` can
+replace both steps.
 """
 
 from __future__ import annotations
@@ -21,7 +22,9 @@ from typing import Any, Final, NamedTuple, Protocol, cast
 import attrs
 
 from ...._errors import full_name
+from ...._platform import annotations_of
 from .._limits import STORED_DEPTH_MAX
+from .._values import StateDict
 from ._converter import ANYTHING, Converter, MisfitError, Walk, run_user_code, show, sort_key
 
 TAG: Final = "$type"
@@ -118,6 +121,12 @@ class Record(Converter):
             try:
                 done[name] = (converter.encode if encode else converter.decode)(value, depth, walk)
             except MisfitError as misfit:
+                # Released programs could have any serializable value in such a field, for example
+                # the default in `path: Path = None`, because its type was not checked.
+                if converter.has_library_types and (walk.is_loose or self.is_loose(encode=encode)):
+                    with suppress(MisfitError):
+                        done[name] = ANYTHING.encode(value, depth, walk)
+                        continue
                 misfit.steps.append(self.step(name))
                 raise
         if not is_complete:
@@ -125,6 +134,10 @@ class Record(Converter):
                 if name not in done and field.default is not None:
                     done[name] = field.default()
         return done
+
+    def is_loose(self, *, encode: bool) -> bool:
+        """Whether `Walk.is_loose` always holds for this class, in one direction."""
+        return False
 
     def step(self, name: str) -> str:
         """Return the part of a path that selects a field."""
@@ -159,7 +172,7 @@ class TypedKeys(Record):
             yield name, Field(self.hints.converter(name), is_optional=is_optional)
 
     def encode(self, value: Any, depth: int, walk: Walk) -> Any:
-        if type(value) is not dict:
+        if type(value) is not dict and type(value) is not StateDict:
             raise self.wrong_type(value, dict)
         return self._convert(value, depth, walk, encode=True)
 
@@ -190,10 +203,20 @@ class Instance(Record):
     def __init__(self, name: str, kind: Any, hints: Hints) -> None:
         super().__init__(name, kind, hints)
         self.tag: str = kind.__name__
+        self._defaults: dict[type[Walk], dict[str, Any]] = {}
+        """The plain forms of the constant defaults, as each kind of walk writes them."""
+
+    @cached_property
+    def has_validators(self) -> bool:
+        """Like `runs_code`, but false if constructing it at most checks the types of its fields."""
+        return self.runs_code
 
     def construct(self, values: dict[str, Any]) -> Any:
         """Return an instance with these fields."""
         return self.kind(**values)
+
+    def is_loose(self, *, encode: bool) -> bool:
+        return encode
 
     def encode(self, value: Any, depth: int, walk: Walk) -> Any:
         if type(value) is not self.kind:
@@ -206,22 +229,28 @@ class Instance(Record):
                 raise MisfitError("the attribute is not set", self.step(name))
         plain = self.convert_fields(values, depth, walk, encode=True)
         self.add_details(value, plain, depth, walk)
+        if walk.finish(self, value, plain, depth):
+            return plain
         if not walk.is_verifying and (self.runs_code or self.other_attributes(value)):
             self._verify(value, plain, depth, walk)
-        if walk.marks_defaults and self._defaults:
-            defaults = {
-                name: plain[name]
-                for name, default in self._defaults.items()
-                if plain[name] == default and sort_key(plain[name]) == sort_key(default)
-            }
-            if defaults:
-                plain[DEFAULTS] = ANYTHING.encode(defaults, depth + 1, walk)
+        if walk.marks_defaults:
+            self.mark_defaults(plain, depth, walk)
         return plain
 
-    @cached_property
-    def _defaults(self) -> dict[str, Any]:
-        """The plain forms of the constant defaults."""
-        found, walk = {}, Walk(STORED_DEPTH_MAX, None)
+    def mark_defaults(self, plain: dict[str, Any], depth: int, walk: Walk) -> None:
+        """Repeat the fields that have their defaults under the key `DEFAULTS`."""
+        if (known := self._defaults.get(type(walk))) is None:
+            known = self._defaults[type(walk)] = self._encode_defaults(type(walk))
+        defaults = {
+            name: plain[name]
+            for name, default in known.items()
+            if plain[name] == default and sort_key(plain[name]) == sort_key(default)
+        }
+        if defaults:
+            plain[DEFAULTS] = ANYTHING.encode(defaults, depth + 1, walk)
+
+    def _encode_defaults(self, kind: type[Walk]) -> dict[str, Any]:
+        found, walk = {}, kind(STORED_DEPTH_MAX, None, level=0)
         walk.marks_defaults = walk.is_verifying = True
         for name, field in self.fields.items():
             if field.default is not None:
@@ -231,6 +260,8 @@ class Instance(Record):
         return found
 
     def decode(self, plain: Any, depth: int, walk: Walk) -> Any:
+        if (restored := walk.restore(self, plain, depth)) is not MISSING:
+            return restored
         values = self.convert_fields(self.untagged(plain, walk), depth, walk, encode=False)
         return run_user_code(self.name, self.construct, values)
 
@@ -282,8 +313,11 @@ class Instance(Record):
 
     def _verify(self, value: Any, plain: dict[str, Any], depth: int, walk: Walk) -> None:
         """Check that decoding reproduces a value."""
-        counted = walk.items
-        twin = self.decode(plain, depth, walk)
+        counted, was_loose, walk.is_loose = walk.items, walk.is_loose, True
+        try:
+            twin = self.decode(plain, depth, walk)
+        finally:
+            walk.is_loose = was_loose
         again = walk.encode_copy(self, twin, depth)
         again.pop(DEFAULTS, None)
         walk.items = counted
@@ -328,6 +362,10 @@ class Tuple(Instance):
 
 class Struct(Instance):
     """A `msgspec.Struct`."""
+
+    @cached_property
+    def has_validators(self) -> bool:
+        return hasattr(self.kind, "__post_init__")
 
     def read_fields(self) -> Iterator[tuple[str, Field]]:
         import msgspec  # late, to keep `import trioraft` cheap
@@ -426,6 +464,14 @@ class Attrs(_Declared):
         super().__init__(name, kind, hints)
         self.parameters = {field.name: field.alias for field in attrs.fields(kind) if field.init}
 
+    @cached_property
+    def has_validators(self) -> bool:
+        # `__attrs_init__` exists if the class has its own `__init__`.
+        hooks = ("__attrs_pre_init__", "__attrs_post_init__", "__attrs_init__")
+        return any(hasattr(self.kind, name) for name in hooks) or any(
+            field.validator or field.converter for field in attrs.fields(self.kind)
+        )
+
     def read_fields(self) -> Iterator[tuple[str, Field]]:
         for field in attrs.fields(self.kind):
             default, factory = MISSING if field.default is attrs.NOTHING else field.default, None
@@ -443,12 +489,3 @@ class Attrs(_Declared):
         attrs.validate(value)
         if hasattr(value, "__attrs_post_init__"):
             value.__attrs_post_init__()
-
-
-def annotations_of(kind: type) -> dict[str, Any]:
-    """Return the annotations in the body of a class, without failing on an undefined name."""
-    try:
-        return inspect.get_annotations(kind)
-    except NameError:
-        # Python 3.14 evaluates them now. Format 3 leaves undefined names as forward references.
-        return inspect.get_annotations(kind, **{"format": 3})  # type: ignore[arg-type]  # noqa: PIE804

@@ -32,9 +32,11 @@ class Primitive(Converter):
         self.kind, self.name, self.forms = kind, name_of(kind), frozenset({kind, *also})
 
     def encode(self, value: Any, depth: int, walk: Walk) -> Any:
-        if type(value) not in self.forms:
+        if type(value) in self.forms:
+            return checked_scalar(value)
+        if type(scalar := walk.scalar(value)) not in self.forms:
             raise self.wrong_type(value, self.kind)
-        return checked_scalar(value)
+        return checked_scalar(scalar)
 
     decode = encode  # type: ignore[assignment]  # the parameter has another name
 

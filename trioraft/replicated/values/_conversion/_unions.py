@@ -138,7 +138,7 @@ class Union(Converter):
             try:
                 fits.append((member, member.decode(plain, depth, walk)))
             except MisfitError as misfit:
-                if misfit.is_final or len(candidates) == 1:
+                if misfit.is_final or (len(candidates) == 1 and not self._may_be_secret(plain)):
                     raise
                 misfits.append((member, misfit))
         if not fits:
@@ -152,7 +152,8 @@ class Union(Converter):
         first, value = fits[0]
         for other, _ in fits[1:]:
             if not _writes(other, value, plain, depth, walk):
-                text = f"{self.name} is ambiguous: {show(plain)} fits {first.name} and {other.name}"
+                shown = name_of(type(plain)) if self.has_secrets else show(plain)
+                text = f"{self.name} is ambiguous: {shown} fits {first.name} and {other.name}"
                 if isinstance(first, Instance) and len(self._named(first.tag)) == 1:
                     raise MisfitError(f'{text}. Add a key such as "{TAG}": "{first.tag}"')
                 raise MisfitError(f"{text}. Remove one of them, or wrap each in a dataclass")
@@ -166,7 +167,13 @@ class Union(Converter):
             key=lambda each: (len(each.steps), not each.text.endswith(generic)),
         )
         is_generic = not misfit.steps and misfit.text.endswith(generic)
-        return self.wrong_type(value) if is_generic else misfit
+        return self.wrong_type(value) if is_generic or self._may_be_secret(value) else misfit
+
+    def _may_be_secret(self, value: Any) -> bool:
+        """Whether the error of another member would show what was meant as a secret."""
+        return type(value) in SCALARS and any(
+            member.is_of_library and member.has_secrets for member in self.members
+        )
 
 
 def _writes(member: Converter, value: Any, plain: Any, depth: int, walk: Walk) -> bool:
