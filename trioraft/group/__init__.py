@@ -27,7 +27,7 @@ Modules:
 - execution: `_driver`, `_scheduler`, `_stepper`, `_inbox`, `_nursery`, `_startup`, `_context`
 - state machine: `_applier`, `_queries`, `_parking`, `_views`, `_codec`, `_backlog`, `snapshots`
 - requests: `_requests`, `_retries`, `_leadership`, `_levels`, `_tracing`
-- diagnosis: `_problems`, `_divergence`, `_state_check`
+- diagnosis: `_problems`, `_divergence`, `_state_check`, `_replay`
 """
 
 from __future__ import annotations
@@ -67,6 +67,11 @@ from ._pending import (
 )
 from ._problems import Trouble as Trouble, find_warnings as find_warnings
 from ._queries import LocalQuestion as LocalQuestion
+from ._replay import (
+    ReplayCheck as ReplayCheck,
+    ReplayRecorder as ReplayRecorder,
+    replays_user_code as replays_user_code,
+)
 from ._requests import READS as READS, ReadLevel as ReadLevel, StaleRead as StaleRead
 from ._scheduler import GroupScheduler as GroupScheduler
 from ._startup import check_limit as check_limit

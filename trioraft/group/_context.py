@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from ._inbox import Inbox
     from ._nursery import Nursery
     from ._pending import DeliveryError
+    from ._replay import ReplayRecorder
     from ._tracing import Tracing
 
 
@@ -140,6 +141,10 @@ class Host(Protocol):
         """Seconds before a failed snapshot is retried. Doubles with each consecutive failure, up to
         64 times this value.
         """
+
+    @property
+    def replay(self) -> ReplayRecorder | None:
+        """Records which commands raised. None if the storage cannot keep that."""
 
     def loop_blocked(self, group_id: GroupId, code: str, seconds: float) -> None:
         """Report that the group's state machine blocked the event loop."""

@@ -68,6 +68,7 @@ from ._leadership import Leadership, OutcomeResolver, RequestTimeouts
 from ._nursery import GroupNursery, Work
 from ._pending import PendingWatch
 from ._problems import Trouble, explain as explain_problem, find_trouble
+from ._replay import ReplayCheck, replays_user_code
 from ._requests import Requests
 from ._retries import Retries
 from ._startup import find_start
@@ -119,7 +120,7 @@ class Driver:
         *("_sender", "_taken", "_stepper", "accepted", "applier", "apply", "backlog", "codec"),
         *("core", "failure", "inbox", "key", "leadership", "machine", "next_sequence"),
         *("patience", "proposals", "requests", "state_check", "stopped_members", "taker"),
-        "pending",
+        *("pending", "_replay"),
     )
 
     def __init__(
@@ -200,6 +201,10 @@ class Driver:
         # step never creates an earlier deadline. A follower on the fast path has none.
         self._next_poll = NEVER
         self._configuration = core.configuration
+        self._replay: ReplayCheck | None = None
+        calls = getattr(machine, "_trioraft", None)  # only a replicated object has it
+        if calls is not None and host.replay is not None and replays_user_code(machine):
+            self._replay = calls.replay = ReplayCheck(host.replay, self, durable)
         log.attach(self if listener_for is None else listener_for(self))
 
     def _make_requests(self, shared: Shared) -> Requests:
@@ -566,6 +571,8 @@ class Driver:
         applying, log, applied = core.applying, core.log, applier.applied_index
         if applied > applying.applied_index:
             self._stepper.applied(applied, now)
+            if self._replay is not None:
+                self._replay.applied()
         if (
             now >= self._due_at
             or applied >= self._due_index
@@ -709,6 +716,8 @@ class Driver:
         stopped = self.stopped_error()
         for part in (self.applier, self.taker, self.backlog):
             part.close(stopped)
+        if self._replay is not None:
+            self._replay.close()
         if self._receiver is not None:
             self._receiver.close()
         if self.state_check is not None:
@@ -717,6 +726,31 @@ class Driver:
             self.retries.release_all()
         self.inbox.refuse_rest(stopped)
         self.proposals.abandon_from(0, reason)
+
+    def has_final_snapshot(self) -> bool:
+        """Whether this stopped replica has commands to replay, and a state that is safe to keep
+        instead. Its tasks must have exited.
+        """
+        applier, check, agreement = self.applier, self.state_check, self._agreement
+        if self.failure is not None or applier.halted is not None or applier.is_restoring:
+            return False
+        # A replay may repair a state that is in doubt, and a snapshot would preserve it.
+        if agreement is not None and agreement.disagreement is not None:
+            return False
+        if check is not None and (check.changed_by or check.changed_near):
+            return False
+        if not applier.is_idle:
+            scope = applier._thread_scope
+            if not self.machine.blocking or scope is None or scope.cancelled_caught:
+                return False  # a command may be half done
+            applier._deliver_results()  # of the batch that ended after `close`
+        snapshot = self.core.snapshot.index
+        if applier._failure is not None or applier.applied_index <= snapshot:
+            return False
+        if self._replay is None:
+            return self.taker.has_new_payloads
+        self._replay.close()
+        return self._replay.has_run_after(snapshot)
 
     def _fail_requests(self, error: Exception) -> None:
         """Fail the requests held by the core or by the last step.
@@ -748,6 +782,8 @@ class Driver:
 
     def restore(self, at: EntryId) -> None:
         self.applier.restore(at)
+        if self._replay is not None:
+            self._replay.restart(at)
 
     def write(
         self,

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import inspect
+import math
 import random
 import sqlite3
 import sys
+import time
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, get_args
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, get_args
 
 import attrs
 
@@ -23,6 +26,34 @@ from ..wire import CLASS_BYTES_MAX, FRAME_BYTES_LIMIT, FRAME_OVERHEAD_MAX, Setti
 
 if TYPE_CHECKING:
     from ..group import Tracing
+
+
+_AHEAD_SECONDS_MAX: Final = 3600
+"""How far `accept_replay_before` may be in the future. It allows for clocks that differ."""
+
+
+def time_of(text: str | None) -> float:
+    """Convert a valid `accept_replay_before` to seconds since the epoch."""
+    return -math.inf if text is None else datetime.fromisoformat(text).timestamp()
+
+
+def _check_past_time(_instance: object, attribute: attrs.Attribute[Any], value: Any) -> None:
+    if value is None:
+        return
+    try:
+        has_zone = datetime.fromisoformat(value).tzinfo is not None
+    except (TypeError, ValueError):
+        has_zone = False
+    if not has_zone:
+        raise ConfigError(
+            f'{attribute.name} must be text with a time and its zone, such as "2025-01-31T12:00Z",'
+            f" not {repr_of(value)}: the error of the stopped group gives the value"
+        )
+    if time_of(value) > time.time() + _AHEAD_SECONDS_MAX:
+        raise ConfigError(
+            f"{attribute.name} must not be in the future, as {value} is, or it would also hide the"
+            " differences of later deploys: use the present time"
+        )
 
 
 @attrs.frozen(kw_only=True)
@@ -86,14 +117,21 @@ class MultiRaftConfig:
     """
 
     shutdown_timeout: float = attrs.field(default=5.0, validator=seconds(0, 600))
-    """The timeout for each of three shutdown steps: transferring leaderships (at most one election
-    timeout), letting blocking state machines finish their batch, and waiting for peers to
-    acknowledge that the groups have stopped.
+    """The timeout for each shutdown step: letting followers catch up (at most half an election
+    timeout), transferring leaderships (at most one), letting blocking state machines finish their
+    batch, waiting for peers to acknowledge that the groups have stopped, and taking snapshots of
+    the groups that have commands to replay.
     """
 
     ready_after_replay: bool = attrs.field(default=True, validator=truth)
     """Whether ``/health/ready`` fails after a start until the open groups have replayed their
     committed logs, and keeps failing if one of them stops during the replay.
+    """
+
+    accept_replay_before: str | None = attrs.field(default=None, validator=_check_past_time)
+    """A time in ISO 8601 with its zone. A replica stops if a replayed command raises and did not
+    when it first ran, or the reverse. For commands logged before this time, it logs a warning and
+    continues instead. Later commands are still checked, so a forgotten setting hides nothing new.
     """
 
     def __attrs_post_init__(self) -> None:

@@ -14,6 +14,7 @@ from ..core import (
     Delivery,
     Message,
 )
+from ..group import ReplayRecorder
 from ..observe import Counters
 from ..transport import MultiplexedTransport
 from ..wire import (
@@ -43,9 +44,14 @@ class Dispatcher:
     """
 
     def __init__(
-        self, transport: MultiplexedTransport, peers: Peers, counters: Counters, load: LoadGauge
+        self,
+        transport: MultiplexedTransport,
+        peers: Peers,
+        counters: Counters,
+        load: LoadGauge,
+        replay: ReplayRecorder | None = None,
     ) -> None:
-        self._load = load
+        self._load, self._replay = load, replay
         self._transport, self._peers, self._counters = transport, peers, counters
         self._appends: _Lane = defaultdict(list)
         self._votes: _Lane = defaultdict(list)
@@ -71,6 +77,8 @@ class Dispatcher:
 
     def end_round(self, *, at_once: bool) -> None:
         self._is_in_round = False
+        if self._replay is not None and self._replay.due:
+            self._replay.flush()  # before the results leave
         self._flush()
         self._transport.end_round(at_once=at_once and self._load.is_nearly_idle())
 

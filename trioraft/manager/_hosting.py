@@ -34,6 +34,7 @@ from ..storage import RecoveredGroup
 from ..wire import RECORD_HEADER_SIZE, PulseLine
 from ._address_book import PeerRecords
 from ._config import NodeContext, PlacementConfig
+from ._final_snapshots import FinalSnapshots
 from ._resumption import Resumption
 from ._versions import CodeVersions
 from .admin._checker import StateChecker
@@ -70,6 +71,7 @@ class Hosting:
         self.openings: Final = Openings(ring)
         self.resumption: Final = Resumption(given, self, self._classes.values())
         self._scopes = set[trio.CancelScope]()
+        self.final_snapshots: Final = FinalSnapshots(given)
         self._unusable: dict[GroupId, Exception] = {}
         # The error of a caller's last attempt to open each group. Callers may retry.
         self._rejected: dict[GroupId, Exception] = {}
@@ -416,6 +418,7 @@ class Hosting:
         self._rejected.pop(driver.id, None)
         self.startup.opened(driver)
         self.checker.attach(driver)
+        self.final_snapshots.add(driver)
         driver.start(self._nursery)
         return driver
 
@@ -428,6 +431,7 @@ class Hosting:
             self._rejected.pop(group_id, None)
             self.startup.removed(group_id)
             self.resumption.forget(group_id)
+            self.final_snapshots.remove(group_id)
 
 
 def classes_of(placement: PlacementConfig | None) -> dict[str, type[StateMachine]]:

@@ -26,8 +26,16 @@ from .._types import DIRECTORY, GroupId, GroupKey, Millis, NodeId
 from ..core import (
     TrimMemory,
 )
-from ..group import ApplyThreads, ComparisonPace, DeliveryError, Driver, GroupScheduler
+from ..group import (
+    ApplyThreads,
+    ComparisonPace,
+    DeliveryError,
+    Driver,
+    GroupScheduler,
+    ReplayRecorder,
+)
 from ..sessions import Token
+from ..storage import DirectoryStorage
 from ..wire import (
     Comparison,
     Envelope,
@@ -37,7 +45,7 @@ from ..wire import (
 )
 from ._address_book import AddressBook
 from ._clock import NodeClock
-from ._config import NodeContext
+from ._config import NodeContext, time_of
 from ._dispatcher import Dispatcher
 from ._forwards import Forwards
 from ._lease_promise import LeasePromise
@@ -90,7 +98,12 @@ class Node:
         self.forward_timeout: Final = config.forward_timeout
         self.tracing: Final = given.tracing
         self.load: Final = LoadGauge()
-        dispatcher = Dispatcher(transport, peers, announcer.counters, self.load)
+        self.replay: Final = (
+            ReplayRecorder(storage.replay_file, time_of(config.accept_replay_before), announcer)
+            if isinstance(storage, DirectoryStorage)
+            else None
+        )
+        dispatcher = Dispatcher(transport, peers, announcer.counters, self.load, self.replay)
         self.scheduler: Final = GroupScheduler(clock.now, dispatcher)
         self.send = dispatcher.send
         self._log_memory = LogMemory(config.log_memory_bytes_max, self._trim)

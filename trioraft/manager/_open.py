@@ -1,12 +1,13 @@
 """Builds, starts and stops a node.
 
 `open_manager` runs a node for the duration of a block, and `serve_manager` runs one in the caller's
-nursery. Both use `NodeRuntime` to wire the node's parts together, and both start two nested
-nurseries:
+nursery. Both use `NodeRuntime` to wire the node's parts together, and both start three nested
+nurseries, which stop from the inside out:
 
-- The outer one holds the *providers*, the tasks that serve all groups: log, senders, listener and
+- The outer one holds the storage, which the snapshots of a clean stop still need.
+- The middle one holds the *providers*, the other tasks that serve all groups: senders, listener and
   timers.
-- The inner one holds the groups. They depend on the providers, so they stop first.
+- The inner one holds the groups.
 """
 
 from __future__ import annotations
@@ -52,6 +53,7 @@ from ._config import (
     Rights,
     check_clients,
 )
+from ._final_snapshots import FinalSnapshots
 from ._forwards import Forwards
 from ._hosting import Hosting
 from ._join_requests import JoinRequests
@@ -116,6 +118,7 @@ class NodeRuntime:
         versions = CodeVersions(given, self._peers)
         self._hosting = Hosting(given, peer_records, versions, self._alarm.ring)
         self._running = self._hosting.running
+        self.final_snapshots = self._hosting.final_snapshots
         self._promise = LeasePromise(given, peer_records)
         self._certificates: Certificates | None = None
         if given.credentials is not None:
@@ -213,13 +216,13 @@ class NodeRuntime:
         return MultiRaftManager(operations, service)
 
     async def start_providers(
-        self, manager: MultiRaftManager, server: RpcServerConfig | None
+        self, manager: MultiRaftManager, server: RpcServerConfig | None, outer: trio.Nursery
     ) -> None:
         start = self._providers.start
         warn_of_low_limit(len(self._peers))
         self._providers.start_soon(self._node.scheduler.run)
         self._given.storage.confirm_within(self._node.scheduler)
-        await start(self._given.storage.serve)
+        await outer.start(_serve, self._given.storage, self.final_snapshots.storage_scope)
         await self._promise.allow(self._given.group_config)
         self._providers.start_soon(self._promise.expire)
         self._given.transport.serve_clients(manager.service)
@@ -290,6 +293,39 @@ class NodeRuntime:
             group.peer_changed(event)
 
 
+async def _serve(
+    storage: MultiRaftStorage, scope: trio.CancelScope, *, task_status: trio.TaskStatus[None]
+) -> None:
+    with scope:
+        await storage.serve(task_status=task_status)
+
+
+@attrs.define
+class _Outer:
+    nursery: trio.Nursery
+    final_snapshots: FinalSnapshots | None = None
+
+
+@asynccontextmanager
+async def _outer_nursery() -> AsyncIterator[_Outer]:
+    """Open the storage's nursery. If the block ends or is cancelled, take the final snapshots."""
+    async with trio.open_nursery() as nursery:
+        outer, is_clean = _Outer(nursery), True
+        try:
+            yield outer
+        except BaseException as error:
+            # A task that failed, for example by `KeyboardInterrupt`, may have run half a command.
+            is_clean = without_cancelled(error) is None
+            raise
+        finally:
+            if (final := outer.final_snapshots) is not None:
+                try:
+                    if is_clean and not nursery.cancel_scope.cancel_called:
+                        await final.take()  # noqa: ASYNC102  # it is shielded
+                finally:
+                    final.storage_scope.cancel()
+
+
 @asynccontextmanager
 async def open_manager(
     *,
@@ -358,10 +394,11 @@ async def open_manager(
 
     An exception raised in the block propagates unchanged, not wrapped in an exception group. On
     exit, the node transfers its leaderships and then stops its groups. Every pending call returns
-    or raises.
+    or raises. Groups of your own classes that have commands to replay are then snapshotted, for at
+    most `MultiRaftConfig.shutdown_timeout`.
 
-    *Cancellation:* stops the node. Writes in flight are awaited, within the storage's configured
-    limits.
+    *Cancellation:* stops the node, with those snapshots. Writes in flight are awaited, within the
+    storage's configured limits.
     """
     LoopGuard().check()
     _check_part("storage", storage, "open", "WalStorage()")
@@ -404,7 +441,7 @@ async def open_manager(
                 "`directory` of PlacementConfig must name the cluster's first nodes, unless this"
                 " node joins a running cluster with `join`"
             )
-        async with trio.open_nursery() as providers:
+        async with _outer_nursery() as outer, trio.open_nursery() as providers:
             given = NodeContext(
                 record=record,
                 storage=storage,
@@ -425,10 +462,11 @@ async def open_manager(
             runtime = NodeRuntime(
                 given, providers, join=members, admit_by_certificate=admit_by_certificate
             )
+            outer.final_snapshots = runtime.final_snapshots
             try:
                 async with trio.open_nursery() as groups:
                     manager = runtime.manager(groups)
-                    await runtime.start_providers(manager, server)
+                    await runtime.start_providers(manager, server, outer.nursery)
                     await runtime.joiner.start(groups)
                     if placement is not None:
                         await manager.placement.start(groups)
@@ -436,6 +474,7 @@ async def open_manager(
                         yield manager
                     except BaseException as error:  # noqa: BLE001, ASYNC103  # re-raised below
                         body_error = error
+                    await runtime.final_snapshots.catch_up()
                     await runtime.transfer_before_shutdown()
                     groups.cancel_scope.cancel()
             finally:

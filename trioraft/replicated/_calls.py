@@ -35,7 +35,7 @@ from .exchange import Exchange
 from .values import TYPED_LEVEL, MismatchError, limits_at
 
 if TYPE_CHECKING:
-    from ..group import Parking
+    from ..group import Parking, ReplayCheck
     from ._journal import Journal
     from ._replicated import Replicated
 
@@ -82,6 +82,8 @@ class Calls:
         """The fields in use; see `_fields`. It is replicated state."""
         self.parking: Parking | None = None
         """The parked queries of this replica. Most groups never have any."""
+        self.replay: ReplayCheck | None = None
+        """Compares a replay with this replica's first run. Built-in types have none."""
         self.clock: Callable[[], float] | None = None
         """The monotonic clock of this replica's event loop. It works in any thread."""
         self.local: Any = None
@@ -161,6 +163,7 @@ class Calls:
                 return copy_or_encode(result, body)
             if context is None:
                 return encode_result(result, body.name, body=body)
+            self._note_run(body, context, None)
             depth_max = limits_at(self.level).command_result_depth
             typed = body if self.level >= TYPED_LEVEL else None
             return encode_result(result, body.name, depth_max, typed)
@@ -171,13 +174,21 @@ class Calls:
         finally:
             del raised  # avoid a reference cycle through the traceback
 
+    def _note_run(self, body: Body, context: ApplyContext, error: Exception | None) -> None:
+        """Record how a command ended. Raises `VersionError` if its first run ended otherwise."""
+        if self.replay is not None:
+            applying = 0 if self.exchange is None else self.exchange.applying
+            self.replay.note(applying or context.index, context, body.name, error)
+
     def _answer(self, body: Body, error: Exception, context: ApplyContext | None) -> bytes:
         """Encode an exception as a result, or re-raise it if it is not one."""
         if context is None and isinstance(error, NotYet):
             return encode_waiting(error._condition)
         declared = self._machine.declared_errors
-        if context is not None and not is_result(error, self._machine._trioraft_is_local):
-            raise error
+        if context is not None:
+            if not is_result(error, self._machine._trioraft_is_local):
+                raise error
+            self._note_run(body, context, error)
         answer = encode_error(error, declared)
         if answer is not None:
             return answer

@@ -34,7 +34,7 @@ _FREEZE_EVERY: Final = 500
 _DESCRIPTORS_MAX: Final = 65_536
 
 _EXIT_MARGIN: Final = 10.0
-"""Seconds beyond `shutdown_timeout` after which a node without its launcher exits regardless."""
+"""Seconds beyond twice `shutdown_timeout` after which a node without its launcher just exits."""
 
 
 def run_node(config: NodeConfig, *, watch_stdin: bool = False) -> None:
@@ -84,7 +84,7 @@ async def _run(config: NodeConfig, watch_stdin: bool) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(requests.receive, signals)
             if watch_stdin:
-                timeout = config.manager.shutdown_timeout + _EXIT_MARGIN
+                timeout = 2 * config.manager.shutdown_timeout + _EXIT_MARGIN
                 arguments = trio.lowlevel.current_trio_token(), requests.stop, timeout
                 threading.Thread(target=_watch_stdin, args=arguments, daemon=True).start()
             async with open_node(config) as manager, trio.open_nursery() as tasks:

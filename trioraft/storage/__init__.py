@@ -34,7 +34,8 @@ The modules, in reading order:
 4. `_group_log`: one group's view of the log. `_group_files`, `_folder`, `_segment_files`,
    `_snapshot_files`: the files in a group's directory.
 5. `_cleaner`: reclaims space. `_node_directory`, `_base_dir`: the lock and ``node.toml``.
-   `_resume_markers`: the groups that a node opens when it starts.
+   `_resume_markers`: the groups that a node opens when it starts. `_replay_file`: which commands
+   raised.
 6. `_disk`, `_disk_thread`, `_disk_wrappers`: all file operations.
 7. `_file_storage`, `_memory`: the other two storages, and the simulated disk.
 8. `_legacy`: migration from an earlier format. `offline`: inspection and forced recovery.
@@ -75,6 +76,7 @@ from ._memory import (
     SimulatedDisk as SimulatedDisk,
     SimulatedMount as SimulatedMount,
 )
+from ._replay_file import ReplayFile as ReplayFile, Run as Run
 from ._wal import DirectoryStorage as DirectoryStorage, WalStorage as WalStorage
 
 if _typing.TYPE_CHECKING:

@@ -221,6 +221,17 @@ class LogStorage(ABC):
         removed; open readers keep working.
         """
 
+    async def flush(self) -> None:
+        """Return once the queued writes and compactions are durable.
+
+        Overriding this is optional. Without it, a stopping node may lose its last snapshots, and
+        then replays their entries at the next start.
+
+        Raises:
+            StorageError: the log has failed.
+        """
+        await trio.lowlevel.checkpoint()
+
     @abstractmethod
     async def read(self, load: LoadEntries) -> tuple[Entry, ...]:
         """Read confirmed entries starting at ``load.first``: as many as the limits of `load` allow,

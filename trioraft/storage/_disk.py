@@ -340,6 +340,16 @@ class RealDisk:
             return None
         return bytes(buffer) if count == size else None
 
+    def write_at_once(self, file: DiskFile, offset: int, data: bytes) -> bool:
+        """Write a few bytes to the page cache, in this thread. Return whether all were written.
+
+        It may block if the disk hangs. A custom `Disk` need not have this method.
+        """
+        try:
+            return os.pwrite(file.handle, data, offset) == len(data)
+        except OSError:
+            return False
+
     async def append(
         self, file: DiskFile, offset: int, data: bytes | bytearray, *, sync: bool
     ) -> None:

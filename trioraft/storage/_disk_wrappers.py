@@ -103,6 +103,8 @@ class Shutdown:
         """An operation was abandoned. It may still be running, so the files and the lock must be
         kept until the process exits.
         """
+        self.binds_all = False
+        """Whether the deadline applies to the operations of all tasks (`BoundedDisk`)."""
 
     async def wait(self) -> None:
         """Sleep until cancelled, which starts the shutdown."""
@@ -111,9 +113,9 @@ class Shutdown:
         finally:
             self.begin()
 
-    def begin(self) -> None:
-        """Start the timeout."""
-        self._deadline = trio.current_time() + self._seconds
+    def begin(self, delay: float = 0.0) -> None:
+        """Start the timeout, after `delay` seconds."""
+        self._deadline = trio.current_time() + delay + self._seconds
         for scope in self._scopes:
             scope.deadline = self._deadline
 
@@ -162,7 +164,7 @@ class BoundedDisk(_IndirectDisk):
             self._tasks.discard(task)
 
     async def _run(self, operation: Callable[[Disk], Awaitable[T]]) -> T:
-        if trio.lowlevel.current_task() not in self._tasks:
+        if trio.lowlevel.current_task() not in self._tasks and not self._shutdown.binds_all:
             return await operation(self.unbounded)
         await trio.lowlevel.checkpoint_if_cancelled()
         with self._shutdown.bound():

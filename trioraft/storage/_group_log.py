@@ -305,6 +305,11 @@ class GroupLog(LogStorage):
             group_id, encode_compacted(self.key, compaction), sync_point=sync_point
         )
 
+    async def flush(self) -> None:
+        sync_point = SyncPoint()
+        self.committer.submit(self.key.group_id, b"", sync_point=sync_point)
+        await sync_point.wait()
+
     def _check_open(self) -> None:
         if self.is_closed:
             raise InvariantError(f"cannot write to {self.key}, which was removed")

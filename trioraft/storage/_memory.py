@@ -377,6 +377,12 @@ class SimulatedMount:
         data = bytes(file.handle.data[offset : offset + size])
         return data if len(data) == size else None
 
+    def write_at_once(self, file: DiskFile, offset: int, data: bytes) -> bool:
+        if self.dead or self._disk.hook is not None or self._disk.capacity is not None:
+            return False  # let `append` run the hook or report the failure
+        file.handle.write(offset, data)
+        return True
+
     async def append(
         self, file: DiskFile, offset: int, data: bytes | bytearray, *, sync: bool
     ) -> None:

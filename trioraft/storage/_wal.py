@@ -55,6 +55,7 @@ from ._node_directory import (
     write_node_file,
 )
 from ._recovery import Recovery, recover
+from ._replay_file import REPLAY_FILE_NAME, ReplayFile, read_records
 from ._resume_markers import RESUME_DIRECTORY, read_markers, write_markers
 from ._segment import encode_group, encode_tombstone
 
@@ -332,6 +333,7 @@ class DirectoryStorage(MultiRaftStorage):
         """
         self._node_directory = NodeDirectory(self._disk, self.config.base_dir)
         self._resume_markers: set[GroupId] = set()
+        self.replay_file: ReplayFile  # set by `_take`
         self._sequence = 0
         self._shared_state: SharedLogState | None = None
         # The logs by group id. The key None is the shared log.
@@ -404,6 +406,13 @@ class DirectoryStorage(MultiRaftStorage):
             raise StorageError("foreign", posixpath.join(base_dir, data[0]), text)
         has_markers = RESUME_DIRECTORY in names
         self._resume_markers = await read_markers(self._disk, base_dir) if has_markers else set()
+        self.replay_file = ReplayFile(
+            base_dir,
+            await read_records(self._disk, base_dir) if REPLAY_FILE_NAME in names else {},
+            getattr(self._disk, "write_at_once", None),
+            lambda: self.recovered,
+            self.sync_age,
+        )
         return found, names
 
     def _new_node_file(self, node_id: NodeId, cluster_id: str) -> NodeFile:
@@ -420,12 +429,13 @@ class DirectoryStorage(MultiRaftStorage):
         """Set up the state that all logs share until the storage is closed."""
         shutdown = Shutdown(self.config.shutdown_write_timeout)
         self._shared_state, self._writer = SharedLogState(shutdown, write_slots), writer
+        self._bounded_disk = BoundedDisk(self._disk, shutdown)
         self._logs.clear()
         self._new_log = partial(
             WriteAheadLog,
             self.config,
             self._shared_state,
-            BoundedDisk(self._disk, shutdown),
+            self._bounded_disk,
             writer,
             node,
             random_bytes=self._random_bytes,
@@ -449,6 +459,8 @@ class DirectoryStorage(MultiRaftStorage):
             async with trio.open_nursery() as self._nursery:
                 for log in self._logs.values():
                     log.start(self._nursery)
+                disk = self._bounded_disk
+                self._nursery.start_soon(disk.bound, partial(self.replay_file.serve, disk))
                 task_status.started()
                 await shared.shutdown.wait()
         finally:
@@ -456,6 +468,14 @@ class DirectoryStorage(MultiRaftStorage):
             # Listeners are not notified: their groups have stopped, or are stopping with the node.
             text = "the log was closed before this write was confirmed; it may still take effect"
             shared.drop(StorageError("closed", self.config.base_dir, text))
+
+    def stop_within(self, seconds: float) -> None:
+        """Announce that `serve` is cancelled within `seconds`. From now on, no task waits for a
+        hung disk beyond `shutdown_write_timeout` after that.
+        """
+        shutdown = self._shared().shutdown
+        shutdown.binds_all = True
+        shutdown.begin(seconds)
 
     async def aclose(self) -> None:
         """Release the files and the lock, so that the storage can be reopened. After a hung write
@@ -488,6 +508,7 @@ class DirectoryStorage(MultiRaftStorage):
                         for log in self._logs.values():
                             nursery.start_soon(log.settle, ends)
                 await self._node_directory.record_log_ends(ends, self._writer)
+                await self.replay_file.flush(self._disk.abandoning(), sync=True)
         except OSError:
             pass  # the previously recorded ends remain valid
 
@@ -495,6 +516,7 @@ class DirectoryStorage(MultiRaftStorage):
         for log in self._logs.values():
             log.close()
         if self._shared_state is not None:
+            self.replay_file.close(self._disk)
             self._writer.leave()
 
     def _shared(self) -> SharedLogState:

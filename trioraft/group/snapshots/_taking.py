@@ -25,10 +25,10 @@ import threading
 import time
 import traceback
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from hashlib import blake2b
 from heapq import nsmallest
-from typing import Any, Final, Self
+from typing import Any, Final, Self, TypeAlias
 
 import attrs
 import trio
@@ -36,7 +36,7 @@ import trio
 from ..._errors import InvariantError, SnapshotError, WireError, explain
 from ..._machine import Digest
 from ..._types import EntryId, GroupKey, Index, Millis, NodeId
-from ...core import Configuration, SnapshotTaken, has_quorum
+from ...core import Compaction, Configuration, SnapshotTaken, has_quorum
 from ...observe import SnapshotFailed, SnapshotSaved
 from ...sessions import Waiter
 from ...wire import (
@@ -47,7 +47,14 @@ from ...wire import (
     default_compression,
 )
 from .._context import Shared
-from ._restoring import GilYielder, defines, records_for_file, refuse_generator, run_in_thread
+from ._restoring import (
+    GilYielder,
+    as_exception,
+    defines,
+    records_for_file,
+    refuse_generator,
+    run_in_thread,
+)
 
 
 @attrs.frozen
@@ -239,6 +246,9 @@ HANGING_SECONDS: Final = 30.0
 ENTRY_BYTES: Final = 64
 """The approximate size of a log entry, excluding its command."""
 
+FINAL_PATIENCE: Final = 0.1
+"""Seconds that a stopping node waits for a slice once the time for its snapshots is up."""
+
 _DOUBLINGS_MAX: Final = 6
 """How often the backoff after a failure may double."""
 
@@ -251,6 +261,11 @@ class _ViewMetadata:
     configuration: Configuration
     time: Millis
     applied_bytes: int
+
+
+_TakeView: TypeAlias = Callable[
+    [Callable[[Index], _ViewMetadata]], Awaitable[tuple[_ViewMetadata, Iterable[Any]]]
+]
 
 
 class _SupersededError(Exception):
@@ -283,6 +298,7 @@ class SnapshotTaker:
         self._is_distrusted = False
         self._stopped: Exception | None = None
         self._failures = 0
+        self._patience = shared.host.apply_threads.patience
         # `_weight` is the last snapshot's size if the state machine is durable. Such a state
         # machine needs no snapshot to start, so the next one waits until the log has grown as
         # large.
@@ -418,6 +434,42 @@ class SnapshotTaker:
         # A joining replica has no voters until it has applied its first configuration entry.
         return is_due and bool(self._core.configuration_at(self._applier.applied_index).voters)
 
+    # --- the snapshot of a stopping node ----------------------------------------------------------
+
+    @property
+    def has_new_payloads(self) -> bool:
+        """Whether anything but elections was applied since the snapshot that the log refers to."""
+        return self._applier.applied_bytes > self._bytes_then or self._last != self._core.snapshot
+
+    async def take_final(self) -> bool:
+        """Snapshot a replica that has stopped, and queue the compaction that makes it count. Return
+        whether that succeeded. See `Driver.has_final_snapshot` for the conditions.
+        """
+        core, applier = self._core, self._applier
+        self._patience, self._metadata = FINAL_PATIENCE, None
+        if not core.configuration_at(applier.applied_index).voters:
+            return False
+        try:
+            if self._last.index < applier.applied_index:
+                await self._take_one(self._view_stopped)
+            core.step(SnapshotTaken(self._last), self._host.now())
+            self._log.compact(Compaction(self._last, core.log.start, self._last.index))
+        except Exception as error:  # noqa: BLE001  # user code or the disk; other groups continue
+            self._failed(error)
+            return False
+        return True
+
+    async def _view_stopped(
+        self, describe: Callable[[Index], _ViewMetadata]
+    ) -> tuple[_ViewMetadata, Iterable[Any]]:
+        metadata, read = describe(self._applier.applied_index), self._applier.views._view
+        if self._machine.blocking:
+            return metadata, await run_in_thread(read, patience=self._patience)
+        try:
+            return metadata, read()
+        except SystemExit as error:
+            raise as_exception(error) from error
+
     # --- the background task ----------------------------------------------------------------------
 
     async def _run(self) -> None:
@@ -440,7 +492,7 @@ class SnapshotTaker:
         """Take one snapshot, and return False if that failed."""
         self._metadata = None
         try:
-            await self._take_one()
+            await self._take_one(self._applier.views.take)
         except _SupersededError:
             return True
         except Exception as error:  # noqa: BLE001  # user code or the disk; the group continues
@@ -452,11 +504,11 @@ class SnapshotTaker:
         self.failure = None
         return True
 
-    async def _take_one(self) -> None:
+    async def _take_one(self, take_view: _TakeView) -> None:
         refuse_generator(self._machine, "snapshot")
         async with LimiterSlot(self._host.snapshot_threads) as slot:
             self.running_since = trio.current_time()
-            metadata, view = await self._applier.views.take(self._describe)
+            metadata, view = await take_view(self._describe)
             encoder = ViewEncoder(
                 view, self._key, metadata.at, metadata.configuration, metadata.time
             )
@@ -523,10 +575,6 @@ class SnapshotTaker:
             with trio.move_on_after(self._patience, shield=True):
                 await writer.discard()
         return size
-
-    @property
-    def _patience(self) -> float:
-        return self._host.apply_threads.patience
 
     def _failed(self, error: Exception) -> None:
         self.failure = error

@@ -14,6 +14,7 @@ from ..._errors import GroupNotFoundError
 from ..._types import GroupId, NodeId
 from ...group import RaftGroup
 from ...manager import MultiRaftManager, open_manager
+from ...manager._manager_base import parts_of
 from ...storage import SimulatedDisk, StorageConfig, WalStorage
 from ...transport import MemoryNetwork, MemoryTransport, TcpTransportConfig
 from ._world import RunQueue, wall_clock_skew
@@ -69,6 +70,8 @@ class Host:
                 transport=MemoryTransport(self.network, transport_config),
                 **options,
             ) as manager:
+                # A simulated process ends only by a crash, or with the simulation.
+                parts_of(manager).hosting.final_snapshots.disable()
                 await serve(manager)
 
     def crash(self, keep: Literal["random", "all"] = "random") -> int:

@@ -1,0 +1,256 @@
+"""A clean stop snapshots the groups of users' classes that have commands to replay."""
+
+import threading
+from unittest.mock import patch
+
+import attrs
+import pytest
+import trio
+
+import trioraft
+from tests.clocks import Gate
+from tests.manager.cluster import BASE, Cluster, Journal, eventually, running_cluster
+from tests.manager.deploys import Code, account, account_class, balances, failures, replayed
+from trioraft import GroupConfig, MultiRaftConfig, SnapshotSaved
+from trioraft.group import driver_of
+from trioraft.group.snapshots._taking import SnapshotTaker
+from trioraft.objects import Counter, Map
+from trioraft.testing import raft_cluster
+
+pytestmark = pytest.mark.usefixtures("final_snapshots")
+
+
+def saved(cluster, node_id=1):
+    return [event.group_id for event in cluster.nodes[node_id].events.of(SnapshotSaved)]
+
+
+async def attempt(call, *arguments):
+    with pytest.raises(trioraft.RaftError):
+        await call(*arguments)
+
+
+@pytest.mark.parametrize("in_thread", [False, True])
+@pytest.mark.parametrize("stop", [Cluster.quit, Cluster.stop])
+async def test_a_deploy_replays_nothing(virtual_time, stop, in_thread):
+    code = Code()
+    kind = account_class(code, in_thread=in_thread)
+    async with running_cluster(machine=kind, nodes=1, groups=2) as cluster:
+        await account(cluster).receive(900)
+        await stop(cluster, 1)
+        assert saved(cluster) == [1]
+        cluster.nodes[1].disk.crash("none")
+        code.rejected, code.runs = {900}, 0
+        await cluster.start()
+        await replayed(cluster, 900)
+        assert code.runs == 0
+        await stop(cluster, 1)
+        assert saved(cluster) == []  # there was only an election
+
+
+async def test_followers_first_learn_what_is_committed(virtual_time):
+    code = Code()
+    async with running_cluster(machine=account_class(code)) as cluster:
+        leader = await cluster.leader()
+        await leader.machines[1].receive(1)
+        await trio.sleep(1)
+        await leader.machines[1].receive(900)
+        assert sorted(balances(cluster)) == [1, 1, 901]
+        async with trio.open_nursery() as nursery:
+            for node_id in cluster.node_ids:
+                nursery.start_soon(cluster.quit, node_id)
+        code.rejected, code.runs = {900}, 0
+        await cluster.start()
+        await replayed(cluster, 901)
+        assert code.runs == 0
+
+
+async def test_a_state_machine_is_snapshotted_after_commands_only(virtual_time):
+    async with running_cluster(nodes=1, groups=2) as cluster:
+        await cluster.leader(2)
+        await cluster.nodes[1].group().propose("a")
+        for expected in ([1], []):
+            await cluster.quit(1)
+            assert saved(cluster) == expected
+            await cluster.start()
+            assert await cluster.settle() == ["a"]
+
+
+@attrs.frozen
+class Point:
+    x: int
+
+
+class Stored(Journal):
+    def stored_index(self):
+        return 0
+
+
+@pytest.mark.parametrize(
+    ("kind", "use"),
+    [
+        (Counter, lambda group: group.machine.add(1)),
+        (Map[Point], lambda group: group.machine.put("a", Point(1))),
+        (Stored, lambda group: group.propose("a")),
+    ],
+)
+async def test_other_groups_are_left_alone(virtual_time, kind, use):
+    async with running_cluster(machine=kind, nodes=1) as cluster:
+        await use((await cluster.leader()).group())
+        await cluster.quit(1)
+        assert saved(cluster) == []
+
+
+async def test_the_log_is_compacted_as_usual(virtual_time):
+    kind, config = account_class(Code()), GroupConfig(keep_entries=5)
+    async with running_cluster(machine=kind, nodes=1, group_config=config) as cluster:
+        for _ in range(20):
+            await account(cluster).receive(1)
+        await cluster.quit(1)
+        await cluster.start()
+        core = driver_of(cluster.nodes[1].group()).core
+        assert core.log.start.index == core.snapshot.index - 5 > 0
+
+
+@pytest.mark.parametrize("in_thread", [False, True])
+async def test_a_failed_replica_is_not_snapshotted(virtual_time, in_thread):
+    def fail():
+        raise MemoryError
+
+    code = Code(hooks={900: fail})
+    async with running_cluster(
+        machine=account_class(code, in_thread=in_thread), nodes=1
+    ) as cluster:
+        await account(cluster).receive(100)
+        await attempt(account(cluster).receive, 900)
+        assert any(failures(cluster))
+        await cluster.quit(1)
+        assert saved(cluster) == []
+
+
+async def test_a_diverged_replica_is_not_snapshotted(virtual_time):
+    async with running_cluster(machine=account_class(Code()), nodes=1) as cluster:
+        await account(cluster).receive(100)
+        driver_of(cluster.nodes[1].group()).applier.halt(trioraft.NotLeaderError(None, "diverged"))
+        await cluster.quit(1)
+        assert saved(cluster) == []
+
+
+async def test_ctrl_c_in_a_command_takes_no_snapshot(virtual_time):
+    def interrupt():
+        raise KeyboardInterrupt
+
+    async def run():
+        async with trio.open_nursery() as nursery:
+            cluster._nursery = nursery
+            await cluster.start()
+            await account(cluster).receive(100)
+            await account(cluster).receive(900)
+
+    cluster = Cluster(None, machine=account_class(Code(hooks={900: interrupt})), nodes=1)
+    with pytest.RaisesGroup(KeyboardInterrupt, trioraft.RaftError, flatten_subgroups=True):
+        await run()
+    assert saved(cluster) == []
+
+
+@pytest.mark.parametrize("ending", ["returns", "fails"])
+async def test_a_command_that_is_in_its_thread_when_the_group_stops(virtual_time, ending):
+    def hook():
+        gate.wait()
+        if ending == "fails":
+            raise MemoryError
+
+    gate, code = Gate(), Code(hooks={900: hook})
+    async with running_cluster(machine=account_class(code, in_thread=True), nodes=1) as cluster:
+        await account(cluster).receive(100)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(attempt, account(cluster).receive, 900)
+            await gate.reached.wait()
+            nursery.start_soon(cluster.quit, 1)
+            await trio.sleep(2)
+            gate.set()
+        assert saved(cluster) == ([1] if ending == "returns" else [])
+        code.hooks.clear()
+        await cluster.start()
+        await replayed(cluster, 1000)
+        assert account(cluster).payments == 2
+
+
+async def test_the_groups_with_the_most_to_replay_go_first(virtual_time, caplog):
+    config = MultiRaftConfig(shutdown_timeout=2, snapshot_threads=1)
+    kind = account_class(Code())
+    async with running_cluster(machine=kind, nodes=1, groups=10, config=config) as cluster:
+        for group_id in cluster.group_ids:
+            for _ in range(group_id):
+                await account(cluster, group_id=group_id).receive(1)
+        cluster.nodes[1].disk.sync_seconds, begun = 0.5, trio.current_time()
+        await cluster.quit(1)
+        assert saved(cluster) == [10, 9, 8]
+        assert trio.current_time() - begun < 2 + 4 * 0.5  # closing the storage syncs too
+        assert "of 10 groups within shutdown_timeout" in caplog.text
+        await cluster.start()
+        await eventually(lambda: [balances(cluster, n) for n in (1, 10)] == [[1], [10]])
+
+
+async def test_a_hung_disk_does_not_hold_the_stop(virtual_time):
+    async def hang(call):
+        if "snapshots" in call.path:
+            await trio.sleep_forever()
+
+    async with running_cluster(machine=account_class(Code()), nodes=1) as cluster:
+        await account(cluster).receive(1)
+        cluster.nodes[1].disk.hook = hang
+        with trio.fail_after(15):
+            await cluster.quit(1)
+        assert "group-1" not in cluster.nodes[1].disk.names(BASE)
+
+
+async def test_a_failing_snapshot_affects_only_its_group(virtual_time):
+    async with running_cluster(machine=account_class(Code()), nodes=1, groups=2) as cluster:
+        for group_id in cluster.group_ids:
+            await account(cluster, group_id=group_id).receive(1)
+        account(cluster).balance = object()
+        await cluster.quit(1)
+        assert saved(cluster) == [2]
+        assert len(cluster.nodes[1].events.of(trioraft.SnapshotFailed)) == 1
+        await cluster.start()
+        await replayed(cluster, 1)
+
+
+async def test_a_command_that_hangs_in_its_thread_prevents_the_snapshot():
+    """In real time, because a thread cannot be abandoned in virtual time."""
+
+    def hang():
+        trio.from_thread.run_sync(reached.set)
+        released.wait(60)
+
+    reached, released = trio.Event(), threading.Event()
+    kind = account_class(Code(hooks={900: hang}), in_thread=True)
+    config = MultiRaftConfig(heartbeat_interval=0.02, election_timeout=0.2, shutdown_timeout=0.3)
+    try:
+        async with running_cluster(machine=kind, nodes=1, config=config) as cluster:
+            await account(cluster).receive(100)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(attempt, account(cluster).receive, 900)
+                await reached.wait()
+                await cluster.quit(1)
+            assert saved(cluster) == []
+    finally:
+        released.set()
+
+
+class Tally(trioraft.Replicated):
+    def __init__(self):
+        self.count = 0
+
+    @trioraft.command
+    def add(self):
+        self.count += 1
+
+
+async def test_a_crash_in_a_users_test_stays_a_crash():
+    with patch.object(SnapshotTaker, "take_final") as take_final:
+        async with raft_cluster(Tally, nodes=1) as cluster:
+            await cluster.object.add()
+            await cluster.restart()
+            await trio.sleep(30)
+    take_final.assert_not_called()
