@@ -24,7 +24,7 @@ from trioraft import (
     step,
 )
 from trioraft._features import FEATURE_LEVEL
-from trioraft.replicated import Calls, calls_of
+from trioraft.replicated import Calls, call_by_name, calls_of
 from trioraft.testing import raft_cluster
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -54,6 +54,10 @@ def define(strict, **fields):
         def place(self, id: UUID, new: order) -> int:
             self.orders[id] = new
             return new.quantity
+
+        @command
+        def double(self, number: int) -> int:
+            return 2 * number
 
         @command
         def pad(self, padded: Padded): ...
@@ -125,6 +129,24 @@ async def test_the_node_converts_commands_and_queries():
         with pytest.raises(EntryTooLargeError):
             await shop.pad({"size": 20 << 20})
         assert await shop.place(ID, {"quantity": 3}) == 3
+
+
+@pytest.mark.usefixtures("_unaware")
+async def test_scalars_are_checked_each_time():
+    async with shops() as (_, (shop, _), _):
+        for _ in range(2):
+            assert await shop.double(2) == 4
+            with pytest.raises(WireError, match="'number' takes int"):
+                await shop.double("2")
+
+
+async def test_a_call_by_name_is_converted_once():
+    async with shops() as (_, (shop, _), (replica, _)):
+        RUNS.clear()
+        order = {"quantity": 2, "buyer": {"secret": "a"}}
+        assert await call_by_name(shop, "place", [str(ID), order], {}) == 2
+        assert await replica.quantity(ID) == await call_by_name(shop, "quantity", [str(ID)], {})
+        assert (replica.orders[ID].buyer.secret, RUNS) == ("#a", ["a"])
 
 
 @pytest.mark.usefixtures("_unaware")

@@ -71,6 +71,7 @@ from ._converting import (
     convert_call as convert_call,
     convert_command as convert_command,
     convert_question as convert_question,
+    is_exact as is_exact,
     needs_fields as needs_fields,
 )
 from ._methods import (

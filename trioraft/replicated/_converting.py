@@ -40,6 +40,14 @@ def convert_call(machine: Replicated, call: Call, level: int = FINISHED_LEVEL) -
     return call if arguments is call.arguments else call._replace(arguments=arguments)
 
 
+def is_exact(machine: Replicated, command: bytes) -> bool:
+    """Whether a command certainly needs no conversion. It is a fast path for scalar arguments."""
+    name, version, arguments = CallCodec().decode(command)
+    method = machine._trioraft_methods.get(name)
+    body = None if method is None else method.bodies.get(version)
+    return body is not None and body.is_exact(arguments)
+
+
 def _own_calls(command: bytes) -> list[Call]:
     """Return the calls for the contacted group in a command that has passed `check_call`."""
     call = CallCodec().decode(command)

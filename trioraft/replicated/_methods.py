@@ -238,6 +238,13 @@ class Body:
                 changed[name] = again
         return arguments | changed if changed else arguments
 
+    def is_exact(self, arguments: dict[str, Any]) -> bool:
+        """Whether packed arguments are known to match their annotations, by their classes alone."""
+        for name, packed in arguments.items():
+            if type(packed) is list or type(packed) not in self._conforming.get(name, ()):
+                return False
+        return True
+
     def _conforms(self, name: str, value: Any) -> bool:
         """Whether an argument needs no check, judging by its class alone."""
         if (kinds := self._conforming.get(name)) is None:

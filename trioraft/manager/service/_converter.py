@@ -10,7 +10,14 @@ import trio
 from ..._errors import BusyError, RaftError
 from ..._types import GroupKey
 from ...group import RaftGroup, driver_of
-from ...replicated import calls_of, convert_command, convert_question, fields_in_code, needs_fields
+from ...replicated import (
+    calls_of,
+    convert_command,
+    convert_question,
+    fields_in_code,
+    is_exact,
+    needs_fields,
+)
 from ...wire import decode_value, encode_value
 from ._arguments import object_of
 
@@ -31,7 +38,9 @@ class RequestConverter:
         Raises:
             BusyError: the group has to record the fields of this node's code first.
         """
-        machine, driver = object_of(group), driver_of(group)
+        if is_exact(machine := object_of(group), command):
+            return command
+        driver = driver_of(group)
         if needs_fields(machine, command):
             if group.key not in self._recording:
                 self._recording.add(group.key)
