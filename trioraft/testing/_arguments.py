@@ -32,7 +32,7 @@ def pack_arguments(
     positional = zip(body.names, args, strict=False)
     converted = [_encode(kind, method, name, value) for name, value in positional]
     named = {name: _encode(kind, method, name, value) for name, value in kwargs.items()}
-    return body.pack((*converted, *args[len(converted) :]), named)
+    return body.pack((*converted, *args[len(converted) :]), named, kind._trioraft_is_strict)
 
 
 def pack_argument(
