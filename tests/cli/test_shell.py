@@ -11,6 +11,7 @@ import signal
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
+from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
 from uuid import UUID
@@ -202,6 +203,22 @@ def test_records_are_shown_and_written_as_json(nodes: Nodes) -> None:
     assert nodes.run("scan", "order").out == f"order\t{shown}"
     assert nodes.run("put", "typed", "--type=json", shown).code == 0
     assert with_map(nodes, lambda store: store.get("typed"), kind=Map[Order]) == order
+
+
+def test_a_finished_record_survives_a_copy_and_is_validated_after_an_edit(nodes: Nodes) -> None:
+    @dataclass
+    class Upload:
+        path: Path
+
+        def __post_init__(self):
+            self.path = "uploads" / self.path
+
+    upload = Upload(Path("a"))
+    with_map(nodes, lambda store: store.put("upload", upload), kind=Map[Upload])
+    shown = nodes.run("get", "upload").out
+    for text, expected in [(shown, upload), (shown.replace("uploads/a", "b"), Upload(Path("b")))]:
+        assert nodes.run("put", "moved", "--type=json", text).code == 0
+        assert with_map(nodes, lambda store: store.get("moved"), kind=Map[Upload]) == expected
 
 
 # --- call -----------------------------------------------------------------------------------------

@@ -88,7 +88,8 @@ def _convert(convert: Any, value: Any, path: str, walks: list[Any]) -> Any:
 class _Finishing(Walk):
     """Writes and reads finished records."""
 
-    __slots__ = ()
+    _is_covered = False
+    """Whether the walk is inside a record whose checksum is right, and so covers all its parts."""
 
     def finish(self, record: Instance, value: Any, plain: dict[str, Any], depth: int) -> bool:
         if not record.has_validators:
@@ -113,27 +114,34 @@ class _Finishing(Walk):
         if isinstance(record, Model):
             given, unset, extra = record.split(given, depth, self)
             details = {UNSET: unset, _EXTRA: extra}
-        fields = record.convert_fields(given, depth, self, encode=False)
+        was_covered, self._is_covered = self._is_covered, True
+        try:
+            fields = record.convert_fields(given, depth, self, encode=False)
+        finally:
+            self._is_covered = was_covered
         if isinstance(record, Model):
             fields |= record.enum_values(given, depth, self)
-        note_missing(record, details, record.fields.keys() - given.keys())
+        if len(given) != len(record.fields):
+            note_missing(record, details, record.fields.keys() - given.keys())
         return rebuild(record, fields, self._derived(record, plain) | details)
 
     def _derived(self, record: Instance, plain: dict[Any, Any]) -> dict[str, Any]:
+        if DERIVED not in plain[DEFAULTS]:
+            return {}
         try:
-            return _unpack_derived(record, plain[DEFAULTS].get(DERIVED, {}))
+            return _unpack_derived(record, plain[DEFAULTS][DERIVED])
         except (AttributeError, TypeError, ValueError, WireError) as error:
             raise MisfitError(f'"{DERIVED}" is malformed: {explain(error)}') from None
 
     def _is_finished(self, plain: dict[Any, Any]) -> bool:
         marks = plain.get(DEFAULTS)
-        return type(marks) is dict and FINISHED in marks and marks[FINISHED] == _checksum(plain)
+        if type(marks) is not dict or FINISHED not in marks:
+            return False
+        return self._is_covered or marks[FINISHED] == _checksum(plain)
 
 
 class _Trusting(_Finishing):
     """Reads every record as if it were finished."""
-
-    __slots__ = ()
 
     def _is_finished(self, plain: dict[Any, Any]) -> bool:
         return True
