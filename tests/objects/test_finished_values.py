@@ -12,10 +12,13 @@ import msgspec
 import pydantic
 import pytest
 
+import trioraft
 from tests.replicated.kit import OneLog
 from trioraft import WireError, step
 from trioraft.objects import Map, Queue, ShardedMap, StoredValueError
-from trioraft.replicated import logical_size
+from trioraft.replicated import calls_of, logical_size, unpack
+from trioraft.replicated.exchange._deferred import defer
+from trioraft.wire import decode_value
 
 RUNS = []
 
@@ -257,3 +260,28 @@ async def test_revisions_with_a_tighter_rule_and_a_new_field_share_a_map():
     await after.put("a", new(balance=1, login=Data("other")))
     with pytest.raises(StoredValueError, match="login"):
         await before.get("a")
+
+
+def sent(value, kind, level, *, is_strict=False):
+    """Return the body of a job, as a command of a group at this level sends it."""
+    sender = calls_of(trioraft.Replicated())
+    sender.level, sender.is_strict = level, is_strict
+    return unpack(decode_value(defer(Queue[kind].put, (value,), {}, sender))[1][0])
+
+
+async def test_a_message_follows_the_level_of_the_sending_group():
+    value = Data("pw")
+    with pytest.raises(WireError, match="changes this one"):
+        sent(value, Data, 4)
+    RUNS.clear()
+    OneLog(queue := Queue[Data](), bare := Queue())
+    await bare.put(sent(value, Data, 5))
+    assert ((await queue.take()).body, RUNS) == (value, [])
+
+
+def test_a_command_of_a_strict_group_checks_only_the_types_of_a_plain_form():
+    with pytest.raises(WireError, match="empty"):
+        sent({"password": ""}, Data, 5)
+    assert sent({"password": ""}, Data, 5, is_strict=True) == {"password": ""}
+    with pytest.raises(WireError, match=r"body\.password: expected str"):
+        sent({"password": 1}, Data, 5, is_strict=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import math
 import random
 import sqlite3
@@ -17,6 +16,7 @@ import attrs
 from .. import _features
 from .._errors import ConfigError, checked_node, repr_of, seconds, truth, whole
 from .._machine import StateMachine
+from .._platform import signature_of
 from .._types import GroupId, NodeId
 from ..core import ENTRY_BYTES_LIMIT, GroupConfig, Timing
 from ..observe import Announcer
@@ -165,7 +165,7 @@ def _check_objects(_instance: object, _attribute: object, value: Any) -> None:
         if len(each.__name__.encode()) > CLASS_BYTES_MAX:
             raise ConfigError(f"the name of class {each.__name__[:40]}... is too long")
         try:
-            inspect.signature(each).bind()
+            signature_of(each).bind()
         except TypeError as error:
             raise ConfigError(
                 f"each class in `objects` is instantiated without arguments, but {each.__name__}()"

@@ -8,8 +8,7 @@ from itertools import islice
 from typing import Any, Final
 
 from .._errors import ConfigError, WireError, repr_of
-from ..replicated import DEPTH_MAX, pack, with_advice
-from ..replicated.values._conversion import without_numpy
+from ..replicated import DEPTH_MAX, pack, with_advice, without_numpy
 from ._collections import KEY_BYTES_MAX, check_key, check_key_size
 
 BATCH_MAX: Final = 1000

@@ -21,6 +21,7 @@ from typing import Any, ClassVar, Final, TypeVar, cast
 
 from .._errors import WireError, repr_of
 from ..replicated import (
+    LIBRARY_LEVEL,
     Calls,
     Command,
     Converter,
@@ -29,11 +30,12 @@ from ..replicated import (
     Record,
     Replicated,
     Unsupported,
+    check_shared,
     converter_for,
+    from_shared,
     pack,
+    to_shared,
 )
-from ..replicated.values._limits import LIBRARY_LEVEL
-from ..replicated.values._shared import check_shared, from_shared, to_shared
 
 T = TypeVar("T")
 

@@ -6,10 +6,10 @@ ordinary one, so defaults and default factories are evaluated once, and not on e
 
 from __future__ import annotations
 
-import inspect
 from typing import TYPE_CHECKING, Any, Final
 
 from .._errors import VersionError, WireError, repr_of
+from .._platform import signature_of
 from ._methods import LIBRARY_PREFIX, Body, Call, Query, fields_in_code
 from ._results import encode_result, encode_unknown, is_unknown, open_answer
 from .values import TYPED_LEVEL, is_typed, pack, unpack
@@ -84,11 +84,12 @@ def prepare(machine: Replicated, request: dict[str, Any]) -> bytes:
     body = method.bodies[version]
     try:
         args, kwargs = unpack(request.get("args")), unpack(request.get("kwargs"))
+        level = machine._trioraft.level
         if machine._trioraft.checks_arguments:
             arguments = body.pack(tuple(args), kwargs, converts=True)
         else:
-            arguments = _convert(body, args, kwargs)
-        arguments = body.for_level(arguments, machine._trioraft.level)
+            arguments = _convert(body, args, kwargs, level)
+        arguments = body.for_level(arguments, level)
     except (TypeError, WireError, ValueError) as error:
         text = f"{body.name}{body}: {error}" if isinstance(error, TypeError) else str(error)
         return encode_result({"error": text, "is_signature": type(error) is TypeError}, PREPARE)
@@ -104,9 +105,9 @@ def prepare(machine: Replicated, request: dict[str, Any]) -> bytes:
     return encode_result(prepared, PREPARE)
 
 
-def _convert(body: Body, args: Any, kwargs: Any) -> dict[str, Any]:
-    bound = inspect.signature(body.function).bind(None, *args, **kwargs)
+def _convert(body: Body, args: Any, kwargs: Any, level: int) -> dict[str, Any]:
+    bound = signature_of(body.function).bind(None, *args, **kwargs)
     for name in bound.arguments.keys() & body.names:
-        converter, plain = body.annotations.converter(name), bound.arguments[name]
+        converter, plain = body.annotations.converter(name, level), bound.arguments[name]
         bound.arguments[name] = converter.from_plain(plain, f"{body.name}(): {name}")
     return body.pack(bound.args[1:], bound.kwargs)

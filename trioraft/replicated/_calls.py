@@ -166,7 +166,7 @@ class Calls:
             self._note_run(body, context, None)
             depth_max = limits_at(self.level).command_result_depth
             typed = body if self.level >= TYPED_LEVEL else None
-            return encode_result(result, body.name, depth_max, typed)
+            return encode_result(result, body.name, depth_max, typed, self.level)
         finally:
             self._running = None
         try:

@@ -152,7 +152,7 @@ def _check_body(machine: Replicated, call: Call, body: Body | None) -> Method[..
             f"{asked}{version} is not known to the contacted node, which may have a different or"
             " older class. Nothing is in the log"
         )
-    body.check_packed(call.arguments)
+    body.check_packed(call.arguments, machine._trioraft.level)
     if call.version > machine.version_in_use:
         raise BusyError(
             f"version {call.version} of {type(machine).__name__} is not in use yet on the"

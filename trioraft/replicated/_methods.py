@@ -34,6 +34,7 @@ from .._errors import (
     explain,
     repr_of,
 )
+from .._platform import signature_of
 from ..group import ReadLevel
 from ..wire import decode_value, encode_value
 from ._fields import FieldTable, fields_of
@@ -46,6 +47,7 @@ from .values import (
     DEPTH_MAX,
     FINISHED,
     FINISHED_LEVEL,
+    LIBRARY_LEVEL,
     TYPED_LEVEL,
     UNCHANGING,
     Annotations,
@@ -58,6 +60,7 @@ from .values import (
     is_typed,
     pack,
     pack_finished,
+    pack_numbers,
     pack_typed,
     unpack,
     unpack_finished,
@@ -66,6 +69,7 @@ from .values import (
 )
 
 if TYPE_CHECKING:
+    from ._calls import Calls
     from ._replicated import Replicated
 
 P = ParamSpec("P")
@@ -99,7 +103,7 @@ class Body:
                 f"{self.name}() must be a regular function, not async or a generator: only its"
                 " callers use await"
             )
-        self._signature = inspect.signature(function)
+        self._signature = signature_of(function)
         if not self._signature.parameters:
             raise TypeError(f"{self.name}() must take the object, `self`, as its first parameter")
         _, *self.names = self._signature.parameters
@@ -273,14 +277,18 @@ class Body:
             return arguments
         repacked = dict(arguments)
         for name, packed in arguments.items():
-            if is_finished(packed):
-                value = self._unpack_foreign(name, packed, "state")
+            is_new = is_typed(packed) and self.annotations.converter(name).has_library_types
+            if is_finished(packed) or is_new:
+                purpose = "state" if is_finished(packed) else "argument"
+                value = self._unpack_foreign(name, packed, purpose)
                 try:
                     repacked[name] = self.pack_one(name, value, level)
                 except WireError as error:
+                    also = ", and paths, IP addresses, secrets and numpy scalars are not supported"
                     raise WireError(
                         f"{error}. Or upgrade trioraft on all members of the group: below feature"
                         f" level {FINISHED_LEVEL}, each replica constructs an argument again"
+                        f"{also if is_new else ''}"
                     ) from error.__cause__
         return repacked
 
@@ -299,14 +307,17 @@ class Body:
 
     def _pack_typed(
         self, name: str, value: Any, error: WireError, level: int = FINISHED_LEVEL
-    ) -> list[Any]:
+    ) -> Any:
+        converter = ANYTHING if self._is_built_in else self.annotations.converter(name, level)
+        if (numbers := pack_numbers(value, converter, DEPTH_MAX, level)) is not None:
+            return numbers
         if self._is_built_in:
             if self.function.__annotations__.get(name) != "V":
                 raise error
             kind = self.name.partition(".")[0]
             advice = f"name the value type where you create or open the object: {kind}[Order]"
             raise with_advice(error, advice) from None
-        converter, path = self.annotations.converter(name), f"{self.name}(): {name}"
+        path = f"{self.name}(): {name}"
         if converter is ANYTHING:
             raise with_advice(error, "annotate the parameter") from None
         try:
@@ -315,8 +326,11 @@ class Body:
                 # If a derived attribute cannot be packed, the constructor has to set it again.
                 with suppress(WireError):
                     return [FINISHED, pack_finished(value, converter, path, DEPTH_MAX - 1)]
-            converter.to_plain(value, path, depth_max=DEPTH_MAX)  # checks all of it
-            return [ARGUMENT, pack_typed(value, converter, path, DEPTH_MAX - 1, is_argument=True)]
+            converter.to_plain(value, path, depth_max=DEPTH_MAX, level=level)  # checks all of it
+            packed = pack_typed(
+                value, converter, path, DEPTH_MAX - 1, is_argument=True, level=level
+            )
+            return [ARGUMENT, packed]
         except WireError as misfit:
             raise misfit from misfit.__cause__  # without `error` as its context
 
@@ -324,7 +338,7 @@ class Body:
         """Return what this body returned as its caller would get it, or raise `WireError`."""
         return copy_result(value, self)
 
-    def check_packed(self, arguments: dict[str, Any]) -> None:
+    def check_packed(self, arguments: dict[str, Any], level: int = LIBRARY_LEVEL) -> None:
         """Validate arguments packed by a client, which may be an older or a foreign implementation.
 
         Raises:
@@ -338,7 +352,7 @@ class Body:
             if not is_typed(arguments[name]):
                 continue
             try:
-                self._unpack_foreign(name, arguments[name], "state")  # runs no validators
+                self._unpack_foreign(name, arguments[name], "state", level)  # runs no validators
             except MismatchError as error:
                 raise VersionError(
                     f"{error}, in the code of the contacted node, which may be older or newer."
@@ -347,10 +361,12 @@ class Body:
         for name, check in self.checks.items():
             check(arguments[name])
 
-    def _unpack_foreign(self, name: str, packed: Any, purpose: str) -> Any:
+    def _unpack_foreign(
+        self, name: str, packed: Any, purpose: str, level: int = LIBRARY_LEVEL
+    ) -> Any:
         """Like `unpack_one`, but raises only `MismatchError` and `WireError`."""
         try:
-            return self.unpack_one(name, packed, purpose)
+            return self.unpack_one(name, packed, purpose, level)
         except MismatchError:
             raise
         except Exception as error:  # noqa: BLE001  # from a validator, or the `__hash__` in a set
@@ -365,11 +381,13 @@ class Body:
         """Whether `arguments` were packed for these parameters."""
         return arguments.keys() == self._where.keys()
 
-    def unpack_one(self, name: str, packed: Any, purpose: str = "argument") -> Any:
+    def unpack_one(
+        self, name: str, packed: Any, purpose: str = "argument", level: int = LIBRARY_LEVEL
+    ) -> Any:
         """Reverse `pack_one`. `unpack_typed` describes the purpose and the errors."""
         if not is_typed(packed):
             return unpack(packed)
-        converter, path = self.annotations.converter(name), f"{self.name}(): {name}"
+        converter, path = self.annotations.converter(name, level), f"{self.name}(): {name}"
         if is_finished(packed):
             return unpack_finished(packed[1], converter, path)
         return unpack_typed(packed[1], converter, path, purpose=purpose)
@@ -468,10 +486,14 @@ class Method(Generic[P, R]):
         return calls.caller.ask(group, cast("Query[P, R]", self), args, kwargs)
 
     def convert(
-        self, _machine: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self,
+        _machine: Any,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        _sender: Calls | None = None,
     ) -> tuple[tuple[Any, ...], dict[str, Any], Callable[[Any], Any]]:
         """Return the arguments for a step, and a function for its result. Only the methods of typed
-        collections change them.
+        collections change them. For a timer or a message, `_sender` has the running command.
         """
         return args, kwargs, lambda result: result
 

@@ -46,11 +46,13 @@ from ..wire import decode_value, encode_value
 from .values import (
     ANYTHING,
     DEPTH_MAX,
+    LIBRARY_LEVEL,
     RESULT,
     STORED_DEPTH_MAX,
     MismatchError,
     is_scalar,
     pack,
+    pack_numbers,
     pack_typed,
     to_plain_form,
     unpack,
@@ -118,33 +120,43 @@ def is_result(error: Exception, is_local: Callable[[BaseException], bool]) -> bo
 
 
 def encode_result(
-    value: Any, method: str, depth_max: int = STORED_DEPTH_MAX, body: Body | None = None
+    value: Any,
+    method: str,
+    depth_max: int = STORED_DEPTH_MAX,
+    body: Body | None = None,
+    level: int = LIBRARY_LEVEL,
 ) -> bytes:
     """Encode the return value of a method body.
 
     Args:
         body: supplies the annotation for a typed value. None rejects such a value.
+        level: for a command, the feature level of its entry.
     """
     try:
         if is_scalar(value):  # the encoder is much slower for a list
             return _RESULT_HEAD + encode_value(value)
-        return encode_value(_pack_result(value, method, depth_max, body))
+        return encode_value(_pack_result(value, method, depth_max, body, level))
     except WireError as error:
         if not is_result(error, is_process_local_error):  # from the function of a registered type
             raise
         return encode_value([_Kind.UNFIT, _ADDRESS.sub("0x...", text_of(error))])
 
 
-def _pack_result(value: Any, method: str, depth_max: int, body: Body | None) -> list[Any]:
+def _pack_result(
+    value: Any, method: str, depth_max: int, body: Body | None, level: int = LIBRARY_LEVEL
+) -> list[Any]:
     where = f"the result of {method}()"
     try:
         return [_Kind.RESULT, pack(value, where, depth_max)]
     except WireError as error:
         if body is None:
             raise
-        if (converter := body.annotations.converter(RESULT)) is ANYTHING:
+        converter = body.annotations.converter(RESULT, level)
+        if (numbers := pack_numbers(value, converter, depth_max, level)) is not None:
+            return [_Kind.RESULT, numbers]
+        if converter is ANYTHING:
             raise with_advice(error, "annotate the result") from None
-    packed = pack_typed(value, converter, f"{where}: result", depth_max)
+    packed = pack_typed(value, converter, f"{where}: result", depth_max, level=level)
     return [_Kind.TYPED, packed, body.version]
 
 

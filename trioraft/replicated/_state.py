@@ -28,6 +28,7 @@ from ..wire import SNAPSHOT_RECORD_BYTES_MAX, EncodedRecord, decode_value, encod
 from .values import (
     ANYTHING,
     ARRAY,
+    LIBRARY_LEVEL,
     LIST,
     MAP,
     PAIRS,
@@ -52,6 +53,7 @@ from .values import (
     unpack_typed,
     weigh,
     with_advice,
+    without_numpy,
 )
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -128,7 +130,7 @@ def library_attributes(kind: type) -> frozenset[str]:
     """
     ours = [base for base in kind.__mro__ if base.__module__.startswith("trioraft.")]
     inits = [inspect.unwrap(vars(base)["__init__"]) for base in ours if "__init__" in vars(base)]
-    steps = chain.from_iterable(map(dis.get_instructions, inits))
+    steps = chain.from_iterable(map(dis.get_instructions, filter(inspect.isfunction, inits)))
     return frozenset(step.argval for step in steps if step.opname == "STORE_ATTR")
 
 
@@ -155,11 +157,11 @@ class _Attribute:
     ) -> None:
         self._name, self._owner, self._kind, self._level = name, owner, kind, level
         self._where = f"attribute {name!r} of {owner}"
-        self._packer = Packer(STORED_DEPTH_MAX, is_digest=is_digest)
+        self._packer = Packer(STORED_DEPTH_MAX, is_digest=is_digest, is_state=True, level=level)
 
     @cached_property
     def _converter(self) -> Converter:
-        return attribute_converter(self._kind, self._name)
+        return attribute_converter(self._kind, self._name, self._level)
 
     def pack(self, value: Any, first: int = 0) -> Any:
         """Pack the attribute, or a slice of it that starts at the index `first`.
@@ -173,7 +175,8 @@ class _Attribute:
             converter = self._converter
             if converter is ANYTHING and self._level < TYPED_LEVEL:
                 raise  # the text may become the result of a migration
-            if converter is ANYTHING:
+            has_numbers = self._level >= LIBRARY_LEVEL and without_numpy(value) is not value
+            if converter is ANYTHING and not has_numbers:
                 raise with_advice(error, f"annotate {self._name!r} in the class body") from None
         packed = self._packer.pack_at(
             value, place_of(converter), f"{self._where}: {self._name}", first
@@ -212,7 +215,7 @@ def pack_attributes(attributes: dict[str, Any], kind: type) -> dict[str, Any]:
         WireError: an attribute cannot be stored. The message names it.
     """
     return {
-        name: _Attribute(name, kind.__name__, kind, TYPED_LEVEL).pack(value)
+        name: _Attribute(name, kind.__name__, kind, LIBRARY_LEVEL).pack(value)
         for name, value in attributes.items()
     }
 
@@ -377,7 +380,7 @@ def digest_attributes(
     breather = GilYielder()
     digests = {}
     for name, value in frozen.items():
-        attribute = _Attribute(name, owner, kind, TYPED_LEVEL, is_digest=True)
+        attribute = _Attribute(name, owner, kind, LIBRARY_LEVEL, is_digest=True)
         digests[name] = _digest(value, attribute, breather, (started or {}).get(name))
     return digests
 

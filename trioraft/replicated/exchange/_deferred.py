@@ -24,6 +24,7 @@ from ..._errors import (
     class_of,
     repr_of,
 )
+from ..._platform import signature_of
 from ...wire import decode_value, encode_value
 from .._checking import BYTES_MAX
 from .._converting import convert_call
@@ -40,7 +41,7 @@ _TEXT_MAX: Final = 1000
 
 _PackOne: TypeAlias = Callable[[Body, str, Any], Any]
 
-_signature: Final = functools.lru_cache(maxsize=1024)(inspect.signature)
+_signature: Final = functools.lru_cache(maxsize=1024)(signature_of)
 
 
 class MessageFailure(NamedTuple):
@@ -103,7 +104,7 @@ def defer(
         raise TypeError(f"pass a command, such as Shop.cancel, not {_describe(method)}")
     if method.is_operation:
         raise ConfigError(f"{method.body.name}() is for operators, and must be called directly")
-    args, kwargs, _ = method.convert(machine, args, kwargs)
+    args, kwargs, _ = method.convert(machine, args, kwargs, sender)
     level = FINISHED_LEVEL if sender is None else sender.level
     pack_one: _PackOne = functools.partial(Body.pack_one, level=level)
     if sender is not None and sender.is_strict and level >= FINISHED_LEVEL:

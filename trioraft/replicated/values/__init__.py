@@ -9,6 +9,7 @@ Modules:
 - `_typed`, `_instances` and `_annotated`: packing of all other values, by their annotations.
 - `_finished`: packing of values whose validators must not run again.
 - `_conforming`: makes the arguments for a strict group match their annotations.
+- `_shared`: the stored form of the values of typed collections.
 - `_conversion`: reads annotations, and converts between values and their plain form.
 - `_freezing`: point-in-time copies of the state.
 - `_columns`: fast paths for the items of a large attribute.
@@ -39,6 +40,7 @@ from ._conversion import (
     Unsupported as Unsupported,
     converter_for as converter_for,
     register_type as register_type,
+    without_numpy as without_numpy,
 )
 from ._finished import (
     check_type as check_type,
@@ -53,8 +55,14 @@ from ._freezing import (
 )
 from ._limits import (
     DEPTH_MAX as DEPTH_MAX,
+    LIBRARY_LEVEL as LIBRARY_LEVEL,
     STORED_DEPTH_MAX as STORED_DEPTH_MAX,
     limits_at as limits_at,
+)
+from ._shared import (
+    check_shared as check_shared,
+    from_shared as from_shared,
+    to_shared as to_shared,
 )
 from ._typed import (
     ARGUMENT as ARGUMENT,
@@ -68,6 +76,7 @@ from ._typed import (
     is_typed as is_typed,
     member_name as member_name,
     names_used as names_used,
+    pack_numbers as pack_numbers,
     pack_typed as pack_typed,
     to_plain_form as to_plain_form,
     unpack_typed as unpack_typed,

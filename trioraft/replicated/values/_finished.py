@@ -73,7 +73,7 @@ def unpack_finished(packed: Any, converter: Converter, path: str) -> Any:
 
 
 class _FinishedPacker(Packer):
-    def _leaf(self, value: Any, place: Place, depth: int) -> list[Any]:
+    def _leaf(self, value: Any, place: Place, depth: int) -> Any:
         roots = _with_roots(place)
         for record in roots.records:
             if record.kind is type(value):

@@ -29,10 +29,23 @@ from typing import Any, Final
 
 from ..._errors import VersionError, WireError
 from ._annotated import Place, place_of
-from ._conversion import ANYTHING, Choice, Converter, Field, Instance, MisfitError
+from ._conversion import (
+    ANYTHING,
+    NUMPY,
+    SECRETS,
+    Choice,
+    Converter,
+    Field,
+    Instance,
+    MisfitError,
+    library_converter,
+    numpy_converter,
+    python_scalar,
+    without_numpy,
+)
 from ._conversion._converter import Walk, show
 from ._instances import construct, note_missing, read_details, read_fields, rebuild
-from ._limits import STORED_DEPTH_MAX
+from ._limits import LIBRARY_LEVEL, STORED_DEPTH_MAX
 from ._values import LIST, SORTED, TUPLE, SortedDict, StateDict, is_scalar, pack, unpack
 
 TYPED_LEVEL: Final = 2
@@ -86,24 +99,51 @@ def pack_typed(
     depth_max: int = STORED_DEPTH_MAX,
     *,
     is_argument: bool = False,
+    level: int = LIBRARY_LEVEL,
 ) -> Any:
-    """Return a CBOR-encodable copy of a value.
+    """Return a CBOR-encodable copy of a value, at the feature level that `converter` was made for.
 
     Raises:
         WireError: the annotation does not cover a part of it. The message starts with its path.
     """
-    return Packer(depth_max, is_argument=is_argument).pack_at(value, place_of(converter), path)
+    packer = Packer(depth_max, is_argument=is_argument, level=level)
+    return packer.pack_at(value, place_of(converter), path)
+
+
+def pack_numbers(value: Any, converter: Converter, depth_max: int, level: int) -> Any:
+    """Like `pack`, for a value that is serializable once Python's scalars replace numpy's. Return
+    None for any other value, and if the annotation names a numpy type.
+    """
+    if level < LIBRARY_LEVEL or (plain := without_numpy(value)) is value:
+        return None
+    if any(each.is_of_library and each.name.startswith(NUMPY) for each in converter.reachable()):
+        return None
+    try:
+        return pack(plain, "", depth_max)
+    except WireError:
+        return None
 
 
 class Packer:
     """Packs values for one purpose."""
 
-    def __init__(self, depth_max: int, *, is_argument: bool = False, is_digest: bool = False):
+    def __init__(
+        self,
+        depth_max: int,
+        *,
+        is_argument: bool = False,
+        is_digest: bool = False,
+        is_state: bool = False,
+        level: int = LIBRARY_LEVEL,
+    ):
         """
         Args:
             is_argument: constructors will run when the values are unpacked.
             is_digest: omit what differs between two compatible revisions of a class.
+            is_state: keep the type of a numpy scalar whatever the annotation says. It rounds and
+                overflows unlike Python's, so a restored replica would otherwise diverge.
         """
+        self._is_state, self._level = is_state, level
         self._depth_max, self._is_argument, self._is_digest = depth_max, is_argument, is_digest
 
     def pack_at(self, value: Any, place: Place, path: str, first: int = 0) -> Any:
@@ -167,7 +207,8 @@ class Packer:
             try:
                 yield packed, self._pack(item, place.value(key), depth)
             except MisfitError as misfit:
-                misfit.steps.append(f"[{show(to_plain_form(packed))}]")
+                shown = key if type(key).__name__ in SECRETS else to_plain_form(packed)
+                misfit.steps.append(f"[{show(shown)}]")
                 raise
 
     def _record(
@@ -208,11 +249,11 @@ class Packer:
         # NB: the text tells 1 from True and 1.0. A NaN is never a default.
         return bool(packed == default) and repr(packed) == text
 
-    def _leaf(self, value: Any, place: Place, depth: int) -> list[Any]:
+    def _leaf(self, value: Any, place: Place, depth: int) -> Any:
         error = None
         for leaf in place.leaves:
             try:
-                plain = leaf.encode(value, depth, Walk(self._depth_max, None))
+                plain = leaf.encode(value, depth, Walk(self._depth_max, None, self._level))
             except MisfitError as misfit:
                 if isinstance(value, getattr(leaf, "kind", ())):
                     error = misfit
@@ -225,6 +266,10 @@ class Packer:
             if self._is_digest:
                 return [LEAF, packed]
             return [LEAF, label if len(place.leaves) == 1 else _CHOSEN + label, packed]
+        if self._level >= LIBRARY_LEVEL and (scalar := python_scalar(value)) is not value:
+            kind: Any = type(value)
+            exact = library_converter(kind) if self._is_state else None
+            return scalar if exact is None else [LEAF, _CHOSEN + exact.name, scalar]
         if type(value) is int:
             raise MisfitError("an int must fit in 64 bits: use Decimal or str for a larger one")
         raise error or MisfitError(place.why_not(type(value)))
@@ -247,7 +292,7 @@ def detail_converter(record: Instance, name: str) -> Converter:
 
 @lru_cache(maxsize=4096)
 def _packed_default(field: Field, kind: Any, is_argument: bool, is_digest: bool) -> tuple[Any, str]:
-    packer = kind(STORED_DEPTH_MAX, is_argument=is_argument, is_digest=is_digest)
+    packer = kind(STORED_DEPTH_MAX, is_argument=is_argument, is_digest=is_digest, level=0)
     try:
         packed = packer.pack_at(field.default and field.default(), place_of(field.converter), "")
     except WireError:  # such as a sentinel, which no stored value can be
@@ -371,6 +416,10 @@ class Unpacker:
 
     def _leaf(self, label: str, plain: Any, place: Place) -> Any:
         name = label.removeprefix(_CHOSEN)
+        if name.startswith(NUMPY):  # state keeps these without an annotation
+            if (exact := numpy_converter(name)) is None:
+                raise UnknownError(f"{show(name)} needs `import numpy` at the top of the module")
+            return exact.decode(plain, 0, Walk(STORED_DEPTH_MAX, None))
         is_alone = len(place.leaves) == 1 and name == label
         error = None
         for leaf in place.leaves:
