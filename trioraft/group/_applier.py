@@ -1,7 +1,7 @@
 """Applies committed entries to the state machine, and delivers the results to callers.
 
 - A non-blocking state machine runs on the event loop, in slices, so that a long replay does not
-  stall other groups.
+  stall other groups. A replicated object counts as blocking while it has a long walk (`_walks`).
 - A blocking one runs in a worker thread, one batch at a time, under a task that exists only while
   there is work. Results are delivered during the batch, so callers need not wait for its end and a
   slow state machine can be told from a hung one.
@@ -52,6 +52,7 @@ from ._parking import Parking
 from ._queries import SLOW_SECONDS, QueryRunner, QueryThreads
 from ._startup import find_renumbered
 from ._views import ViewRequest, Views
+from ._walks import LONG_BYTES, Postponed, Walk, Walkable, is_large, is_long
 from .snapshots._restoring import defines, restore_machine
 
 if TYPE_CHECKING:
@@ -69,6 +70,9 @@ time, and continues unless the state machine is needed for something else.
 
 RETRY_SECONDS: Final = 1.0
 """The delay before retrying when a state machine could not store its state (`is_transient`)."""
+
+_WALK_PATIENCE: Final = 30.0
+"""For this many seconds, a long walk is no reason to transfer leadership."""
 
 _PACE_UNKNOWN: Final = 0.001
 
@@ -114,7 +118,7 @@ class Applier:
             "_waiting",
         ),
         *("applied_bytes", "applied_index", "closed_error", "halted", "is_restoring", "level"),
-        *("parking", "queries", "queue", "run_query", "threads", "uses", "views"),
+        *("parking", "queries", "queue", "run_query", "threads", "uses", "views", "walk"),
     )
 
     def __init__(
@@ -170,6 +174,10 @@ class Applier:
         """Why the state machine is out of use until a snapshot is restored, or None."""
         self._waiting = _NO_WAITERS
         self.parking: Parking | None = None
+        self.walk: Walk | None = None
+        """Set while a non-blocking state machine runs in a worker thread."""
+        if self._calls is not None and not machine.blocking:
+            self._calls.may_postpone = True
         self.applied_index: Index = 0
         self.level = 0
         """The group's feature level as of `applied_index`."""
@@ -217,6 +225,7 @@ class Applier:
             self.queue
             or self._is_busy
             or self._machine.blocking
+            or self.walk is not None
             or self.is_restoring
             or self.halted is not None
             or self.views.pending
@@ -255,6 +264,24 @@ class Applier:
         """Whether no batch, restore or view is in progress, and no restore is pending."""
         return not self._is_busy and not self.is_restoring
 
+    @property
+    def is_walking(self) -> bool:
+        """Whether the state machine makes no progress only because of a long walk."""
+        is_busy = self._is_busy and not self.is_restoring
+        return is_busy and self.walk is not None and self.stalled < _WALK_PATIENCE
+
+    @property
+    def walkable(self) -> Walkable | None:
+        """The state machine's side of long walks, if it is a non-blocking replicated object."""
+        machine: Any = self._machine
+        return None if self._calls is None or machine.blocking else machine._trioraft_walker()
+
+    def begin_walk(self) -> Walk:
+        """Run the next batch, and the queries before it, in a worker thread."""
+        if self.walk is None:
+            self.walk = Walk()
+        return self.walk
+
     def work(self, nursery: Nursery) -> None:
         """Apply the next slice, or start a batch in a thread. Schedules another step if work
         remains.
@@ -273,6 +300,9 @@ class Applier:
             if not self.is_restoring:
                 self.queries.start_threads(nursery)
         if self._is_busy:
+            if self.walk is not None and (entry := self.walk.entry) is not None:
+                self.walk.entry = None
+                self.start_exclusive(nursery, "apply", self._apply_in_thread, [entry], [])
             return
         if self._snapshot is not None:
             snapshot, self._snapshot = self._snapshot, None
@@ -287,15 +317,14 @@ class Applier:
             self.views.serve(nursery)
         if not (self.queue or is_asked) or self._is_busy:
             return
-        if self._machine.blocking:
-            size = self._slice_size()
+        if self._machine.blocking or self.walk is not None:
+            size = self._slice_size() if self.walk is None or self.walk.is_lasting else 0
             batch, self.queue = self.queue[:size], self.queue[size:]
             self.start_exclusive(nursery, "apply", self._apply_in_thread, batch)
             return
-        if is_asked:
-            self.queries.questions.tell(
-                self.queries.answer_all(self.queries.questions.begin()), self.applied_index
-            )
+        if is_asked and (postponed := self._answer_due()):
+            self.start_exclusive(nursery, "apply", self._apply_in_thread, [], postponed)
+            return
         size = self._slice_size()
         entries, self.queue = self.queue[:size], self.queue[size:]
         self._apply_slice(entries)
@@ -304,6 +333,15 @@ class Applier:
             and any(request.at == self.applied_index for request in self.views.pending)
         ):
             self.wake()
+
+    def _answer_due(self) -> list[Question]:
+        """Run the queued queries on the event loop, and return those that were postponed."""
+        questions = self.queries.questions
+        answers = self.queries.answer_all(questions.begin())
+        questions.tell(
+            (each for each in answers if type(each[1]) is not Postponed), self.applied_index
+        )
+        return [question for question, answer in answers if type(answer) is Postponed]
 
     def _skip_stored(self) -> None:
         """Drop queued entries that the state machine has stored under their former indexes. This
@@ -326,6 +364,8 @@ class Applier:
     def end_exclusive(self) -> None:
         """Release the state machine at the end of a task of `start_exclusive`."""
         self._is_busy = False
+        if self.walk is not None and not self.walk.is_lasting:
+            self.walk = None
         self.wake()
 
     async def _run(self, work: Callable[..., Awaitable[None]], arguments: tuple[Any, ...]) -> None:
@@ -350,11 +390,16 @@ class Applier:
         begun = since = now = perf_counter()
         end = begun + SLICE_SECONDS
         for entry in entries:
-            result, error = (
-                self._run_command(entry, entry.payload)
-                if entry.kind is _COMMAND
-                else self._apply(entry)
-            )
+            try:
+                result, error = (
+                    self._run_command(entry, entry.payload)
+                    if entry.kind is _COMMAND
+                    else self._apply(entry)
+                )
+            except Postponed as postponed:
+                self._postpone(entry, postponed)
+                self.queue[:0] = entries[entry.index - entries[0].index + 1 :]
+                break
             now = perf_counter()
             self._applied(entry, result, error)
             if now >= end:
@@ -369,6 +414,24 @@ class Applier:
         if self._calls is not None and self._calls.exchange is not None:  # `_note_change`, inlined
             self._host.exchange_changed(self._key.group_id)
 
+    def _postpone(self, entry: Entry, postponed: Postponed) -> None:
+        """Leave an entry to a thread, which the next step starts. The session table sees the entry
+        again, which is harmless because it has recorded no result.
+        """
+        walk = self.begin_walk()
+        walk.entry, walk.resume = entry, postponed.resume
+        # The state may be ahead of `applied_index` already.
+        self._is_busy, self._moved_at = True, trio.current_time()
+        self.wake()
+
+    def _survey(self) -> None:
+        """Leave the event loop if the state may hold a large value."""
+        if (walkable := self.walkable) is not None:
+            walk = Walk()
+            walk.begin_survey(walkable)
+            walk.continue_survey(walkable)
+            self.walk = walk if walk.is_lasting else None
+
     def _note_change(self) -> None:
         if self._calls is not None and self._calls.exchange is not None:
             self._host.exchange_changed(self._key.group_id)
@@ -379,8 +442,9 @@ class Applier:
         Args:
             argument: the query, or the command's entry.
         """
-        if seconds < SLOW_SECONDS or self._machine.blocking:
+        if seconds < SLOW_SECONDS or self._machine.blocking or self.walk is not None:
             return
+        self._survey()
         self._slow_reported_until = perf_counter()
         if isinstance(argument, Entry):
             argument = original(argument)
@@ -392,13 +456,19 @@ class Applier:
             if payload is None or argument.kind not in (EntryKind.SESSION, EntryKind.COMMAND):
                 return  # no user code ran, so the process was probably descheduled
             argument = self._codec.decode(payload)
-        code = self._machine._trioraft_code(method, argument)
-        self._host.loop_blocked(self._key.group_id, code, seconds)
+        self._note_blocked(self._machine._trioraft_code(method, argument), seconds)
 
-    async def _apply_in_thread(self, batch: list[Entry]) -> None:
+    def _note_blocked(self, code: str, seconds: float) -> None:
+        if seconds >= SLOW_SECONDS:
+            self._host.loop_blocked(self._key.group_id, code, seconds)
+
+    async def _apply_in_thread(
+        self, batch: list[Entry], asked: list[Question] | None = None
+    ) -> None:
         if self.is_closed():
             return
-        asked = [] if self.queries.reads_stored else self.queries.questions.begin()
+        if asked is None:
+            asked = [] if self.queries.reads_stored else self.queries.questions.begin()
         loop = trio.lowlevel.current_trio_token()
         while True:
             self._done, self._has_to_wait = [], False
@@ -528,6 +598,10 @@ class Applier:
 
     async def in_thread(self, code: Callable[[], T]) -> T | None:
         """Run `code` in a worker thread. Return None if a stopping group abandoned it."""
+        if (walk := self.walk) is not None and (walkable := self.walkable) is not None:
+            code = partial(
+                walkable.run_in_thread, partial(walk.run, code, walkable), self._note_blocked
+            )
         # Shielded, so that stopping waits for the code: the application may close the state
         # machine's files next. `close` sets the deadline.
         with trio.CancelScope(shield=True) as self._thread_scope, yielding_gil():
@@ -565,6 +639,13 @@ class Applier:
         return entry.index, None
 
     def _run_command(self, entry: Entry, payload: bytes) -> Result:
+        if (
+            len(payload) > LONG_BYTES
+            and self._calls
+            and self._calls.may_postpone
+            and is_long(payload)
+        ):
+            raise Postponed
         self._commands += 1
         self.uses += 1
         group_id = self._key.group_id
@@ -581,8 +662,10 @@ class Applier:
                 ApplyContext,
                 (group_id, entry.index, entry.term, self._node_id, entry.time / 1000),
             )
+            if self.walk is not None:
+                return self._apply_walking(self.walk, command, context, len(payload)), None
             return self._machine.apply(command, context), None
-        except (KeyboardInterrupt, trio.Cancelled):
+        except (KeyboardInterrupt, trio.Cancelled, Postponed):
             raise
         except BaseException as error:  # even SystemExit stops only this group
             if isinstance(error, Exception) and self._machine._trioraft_is_result(error):
@@ -590,6 +673,16 @@ class Applier:
             raise StateMachineError(
                 group_id, entry.index, self._machine._trioraft_code("apply", command), error
             ) from error
+
+    def _apply_walking(self, walk: Walk, command: Any, context: ApplyContext, size: int) -> Any:
+        """Apply a command in the thread of a long walk."""
+        if (resume := walk.resume) is not None:
+            walk.resume = None
+            return resume()
+        walkable = self.walkable
+        if walkable and (walkable.is_long(command) or (size > LONG_BYTES and is_large([command]))):
+            walk.begin_survey(walkable)  # it may store a large value
+        return self._machine.apply(command, context)
 
     def _applied(self, entry: Entry, result: Any, error: Exception | None) -> None:
         index = entry.index
@@ -649,6 +742,7 @@ class Applier:
             self.uses += 1
             self.halted, self.level = None, max(self.level, self._sessions.level)
             self._advance(at.index)
+            self._survey()
         # A failure is ignored if a newer snapshot is pending, which may have replaced this file.
         elif self._snapshot is None:
             self._failure = failure

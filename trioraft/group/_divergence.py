@@ -379,7 +379,10 @@ class DivergenceDetector:
                 request.scope.cancel()
                 self._applier.views.forget(request.view)
             view = self._applier.views.request(
-                partial(self._reached, message.at), self._begin_digest, at=message.at.index
+                partial(self._reached, message.at),
+                self._begin_digest,
+                at=message.at.index,
+                copies=True,
             )
             self._request = _DigestRequest(message, view)
             self._tasks.start_soon(self._digest, self._request, name="compute digest")

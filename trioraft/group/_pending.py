@@ -121,7 +121,7 @@ class PendingWatch:
                 self._adopt(*taken, basis=None)
         basis = applier.applied_index, driver.core.snapshot, keys
         if not applier.is_idle:
-            if driver.machine.blocking and not self._is_requested:
+            if (driver.machine.blocking or applier.walk) and not self._is_requested:
                 self._is_requested = True
                 applier.views.request(int, partial(self._take, keys, now))
         elif basis == self._basis:

@@ -32,6 +32,7 @@ from ..sessions import (
     Questions,
 )
 from ._nursery import Nursery
+from ._walks import Postponed
 from .snapshots._restoring import defines
 
 if TYPE_CHECKING:
@@ -118,8 +119,11 @@ class QueryRunner:
             self._applier.add_waiter(index, question)
         elif self._applier.halted is not None:
             question.fail(self._applier.halted)
-        elif self.may_answer(index):
-            question.tell(self._capture(question.query), self._applier.applied_index)
+        elif (
+            self.may_answer(index)
+            and type(answer := self._capture(question.query)) is not Postponed
+        ):
+            question.tell(answer, self._applier.applied_index)
         else:
             if self.questions is _NO_QUESTIONS:
                 self.questions = Questions(is_patient=self._applier.is_patient)
@@ -138,6 +142,7 @@ class QueryRunner:
         return (
             applier.is_idle
             and not self._machine.blocking
+            and applier.walk is None
             and index <= applier.applied_index
             and applier.closed_error is None
             and applier.halted is None
@@ -150,6 +155,7 @@ class QueryRunner:
             Exception: an error that the state machine declares.
             QueryFailedError: it raised any other error. Wrapping it gives local and remote callers
                 the same exception.
+            Postponed: it needs a long walk. Pass it to `ask` instead.
         """
         self._applier.uses += 1
         return self._query(query)
@@ -158,6 +164,9 @@ class QueryRunner:
         machine, begun = self._machine, perf_counter()
         try:
             return (ask or self._applier.run_query or machine.query)(query)
+        except Postponed:
+            self._applier.begin_walk()
+            raise
         except machine.declared_errors:
             raise
         except (KeyboardInterrupt, trio.Cancelled):

@@ -57,6 +57,7 @@ from ..wire import RequestKind, decode_value, encode_value
 from ._context import Shared, pause
 from ._leadership import Leadership, RequestTimeouts
 from ._levels import Levels
+from ._walks import Postponed
 
 # Aliases for the per-command path: looking up an enum member is slow.
 COMMAND: Final = RequestKind.COMMAND
@@ -357,7 +358,10 @@ class Requests:
         that it reflects. Not a checkpoint if the query can run immediately.
         """
         if self._applier.queries.may_answer(index):
-            return self._applier.queries.answer(query), self._applier.applied_index
+            try:
+                return self._applier.queries.answer(query), self._applier.applied_index
+            except Postponed:
+                pass
         waiter = Waiter(begun)
         self._timeouts.expect()
         question = Question(query, waiter, self._applier.queries.ask)

@@ -26,6 +26,7 @@ from ._context import Shared, pause
 from ._leadership import LeaderChange, Leadership
 from ._queries import LocalQuestion
 from ._requests import Requests
+from ._walks import Postponed
 
 T = TypeVar("T")
 
@@ -156,7 +157,10 @@ class Retries:
         begun = self._host.current_time()
         index = await self.ask(b"", _READ_INDEX, begun)
         if self._queries.may_answer(index):
-            return self._queries.answer(LocalQuestion(question))
+            try:
+                return self._queries.answer(LocalQuestion(question))
+            except Postponed:
+                pass
         value, _ = await self._read_once(partial(requests.read_here, index, question, begun), asked)
         return value
 

@@ -177,15 +177,15 @@ class StateCheck:
 
     def query(self, query: Any) -> Any:
         """Call `StateMachine.query`, and sample the call if the limits allow."""
-        machine = self._driver.machine
+        machine, applier = self._driver.machine, self._driver.applier
         name = query[0] if isinstance(query, list) and query else None
         if type(name) is not str or self._names is None or name not in self._names:
             return machine.query(query)
         queries = self._queries
         if queries is None:
             queries = self._queries = _Queries()
-            # For a blocking state machine, the step after the query reports the use.
-            if self.is_armed and not machine.blocking:
+            # In a worker thread, the step after the query reports the use.
+            if self.is_armed and not machine.blocking and applier.walk is None:
                 self._report_use()
         queries.counts[name] += 1
         limits = SIZE_CLASSES[self.size_class]
@@ -194,6 +194,9 @@ class StateCheck:
             or len(queries.samples) >= limits.samples_max
             or queries.seconds > _VIEW_SECONDS_MAX
             or self.changed_by is not None
+            # A custom `save` must stay on the event loop, and a state may have just become large.
+            or applier.walk is not None
+            or ((walkable := applier.walkable) is not None and walkable.has_large_state())
             or not self._permits.acquire(blocking=False)
         ):
             return machine.query(query)
@@ -262,7 +265,7 @@ class StateCheck:
 
     async def _between_commands(self, read: Callable[[], T]) -> T:
         applier = self._driver.applier
-        request = applier.views.request(lambda _index: None, read)
+        request = applier.views.request(lambda _index: None, read, copies=True)
         try:
             result: T = (await request.waiter.wait())[1]
         finally:

@@ -40,6 +40,8 @@ class ViewRequest:
     read: Callable[[], Any]
     at: Index | None
     """The exact applied index at which to call `read`, or None for as soon as possible."""
+    copies: bool = False
+    """Whether `read` copies the state, which may be a long walk."""
     waiter: Waiter = attrs.Factory(Waiter)
     """Receives the results of `describe` and `read`, or the error that either raised."""
 
@@ -62,7 +64,7 @@ class Views:
             Exception: whatever `describe` or the state machine raised.
             GroupStoppedError: the replica has stopped.
         """
-        request = self.request(describe, self._view)
+        request = self.request(describe, self._view, copies=True)
         try:
             view: tuple[T, Iterable[Any]] = await request.waiter.wait()
         finally:
@@ -70,14 +72,19 @@ class Views:
         return view
 
     def request(
-        self, describe: Callable[[Index], Any], read: Callable[[], Any], *, at: Index | None = None
+        self,
+        describe: Callable[[Index], Any],
+        read: Callable[[], Any],
+        *,
+        at: Index | None = None,
+        copies: bool = False,
     ) -> ViewRequest:
         """Schedule `read` between two commands and in their thread, at applied index `at` if given.
 
         The request fails with `IndexPassedError` if `at` has been passed. The caller must call
         `forget` when done.
         """
-        request = ViewRequest(describe, read, at)
+        request = ViewRequest(describe, read, at, copies)
         if self._applier.closed_error is not None:
             request.waiter.fail(self._applier.closed_error)
         else:
@@ -110,7 +117,7 @@ class Views:
     def _take(self, request: ViewRequest, nursery: Nursery) -> None:
         try:
             description = request.describe(self._applier.applied_index)
-            if self._machine.blocking:
+            if self._machine.blocking or (request.copies and self._begin_walk()):
                 self._applier.start_exclusive(
                     nursery, "take view", self._take_in_thread, request, description
                 )
@@ -127,6 +134,11 @@ class Views:
         else:
             request.waiter.succeed((description, view))
         self.forget(request)
+
+    def _begin_walk(self) -> bool:
+        """Begin a walk if a view is a long one, and return whether it is."""
+        walkable = self._applier.walkable
+        return bool(walkable and walkable.has_long_view() and self._applier.begin_walk())
 
     def _view(self) -> PrefixedView:
         view = self._machine.snapshot()

@@ -39,6 +39,7 @@ Modules:
 - `_bytecode`: finds out what the methods of a class may do.
 - `_methods`: `@command` and `@query`.
 - `_caller`: the path from a call to the group, and back.
+- `_large` and `_walks`: keep long walks off the event loop, at the caller and on a replica.
 - `_calls`: the library's state for one object, and running its method bodies.
 - `_strict`: how a group becomes strict.
 - `_journal` and `_journaled`: the undo journal of a strict group.

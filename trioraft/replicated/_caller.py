@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 import trio
@@ -25,10 +26,22 @@ from .._errors import (
     WireError,
 )
 from .._types import GroupId, Index, NodeId
+from ..group import LONG_BYTES, is_long
 from ..sessions import LoopGuard, Session
 from ._checking import EXCHANGE_LEVEL, needs_exchange
 from ._fields import EXTEND, FIELDS, FieldTable, covers, first_unused
-from ._methods import UPGRADE, Body, Call, Command, Query, fields_in_code, has_typed
+from ._large import are_large, in_thread, pack_anywhere
+from ._methods import (
+    UPGRADE,
+    Body,
+    Call,
+    CallCodec,
+    Command,
+    EncodedCall,
+    Query,
+    fields_in_code,
+    has_typed,
+)
 from ._results import Outcome, is_unknown, is_waiting, lock_in, open_answer, version_of
 from ._strict import STRICT_CALL, STRICT_LEVEL, keeps_changes
 from ._waiting import Rounds
@@ -111,6 +124,7 @@ class ObjectCaller:
         self._strict_lock: trio.Lock | None = None
         self._may_be_new = machine._trioraft_is_strict
         """Whether commands must first check that the group does not have to become strict."""
+        self._packing_lock: trio.Lock | None = None
         self._rounds: Rounds | None = None
         self.prior_reads: Final[dict[trio.lowlevel.Task, trio.Event]] = {}
         """Background reads that later commands must not overtake, each with its completion."""
@@ -126,16 +140,21 @@ class ObjectCaller:
         group.loop_guard.check(method.body.name)
         # The common case avoids the cost of another coroutine.
         is_ready = EXCHANGE_LEVEL <= self._calls.level >= method.feature_level
-        call = self._fit(method, args, kwargs) if is_ready else None
-        if call is None:
+        if are_large(args, kwargs) or (self._packing_lock and self._packing_lock.locked()):
+            self._packing_lock = self._packing_lock or trio.Lock()
+            async with self._packing_lock:  # later commands must not overtake a large one
+                call = await self.pack_command(group, method, args, kwargs)
+        elif (fitted := self._fit(method, args, kwargs) if is_ready else None) is None:
             call = await self.pack_command(group, method, args, kwargs)
-        elif has_typed(call.arguments):
-            call = await self.admit(group, call, method)
+        else:
+            call = (
+                await self.admit(group, fitted, method) if has_typed(fitted.arguments) else fitted
+            )
         answer = await self.submit(group, call)
         while call.version < method.newest and is_unknown(answer):
             # A migration overtook the call, so it did not run. Retry with the body now in use.
             await group.retry(group.read_barrier)
-            newer = self._fit(method, args, kwargs)
+            newer = await self._fit_any(method, args, kwargs)
             if newer is None or newer.version == call.version:
                 break
             call = newer
@@ -144,6 +163,10 @@ class ObjectCaller:
             answer = await self.submit(group, call)
         declared, body = self._machine.declared_errors, method.bodies[call.version]
         try:
+            if len(answer) > LONG_BYTES and is_long(answer):
+                return await in_thread(
+                    partial(open_answer, answer, declared, method.body.name, group.id, body)
+                )
             return open_answer(answer, declared, method.body.name, group.id, body)
         except CommandFailedError as error:
             await self._mention_upgrade(error, group)
@@ -166,11 +189,11 @@ class ObjectCaller:
         """
         if method.feature_level > self._calls.level:
             await self.require_level(group, method.feature_level, method.body.name)
-        call = self._fit(method, args, kwargs)
+        call = await self._fit_any(method, args, kwargs)
         if call is None:
             # A replica that has just started may not know the version in use yet.
             await group.retry(group.read_barrier)
-            call = self._fit(method, args, kwargs)
+            call = await self._fit_any(method, args, kwargs)
         if call is None:
             text = (
                 f"version {self._calls.version} is in use in group {group.id}, and"
@@ -376,6 +399,18 @@ class ObjectCaller:
         if self._session is not None and self._session.id:
             await self._session.aclose()
 
+    async def _fit_any(
+        self, method: Command[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Call | None:
+        """Like `_fit`, but pack and encode large arguments in a worker thread."""
+        if not are_large(args, kwargs):
+            return self._fit(method, args, kwargs)
+        if (call := await pack_anywhere(partial(self._fit, method), args, kwargs)) is None:
+            return None
+        encoded = EncodedCall(*call)
+        encoded.payload = await in_thread(partial(CallCodec().encode, call))
+        return encoded
+
     def _fit(
         self, method: Command[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Call | None:
@@ -407,7 +442,8 @@ class ObjectCaller:
         """Execute a query and return its result."""
         group.loop_guard.check(method.body.name)
         calls, body = self._calls, method.body
-        if calls.level >= FINISHED_LEVEL >= method.feature_level and len(method.bodies) == 1:
+        is_ready = calls.level >= FINISHED_LEVEL >= method.feature_level and len(method.bodies) == 1
+        if is_ready and not are_large(args, kwargs):
             arguments = body.pack(args, kwargs, calls.checks_arguments)  # saves a coroutine
         else:
             arguments = await self.pack_query(group, method, args, kwargs)
@@ -419,6 +455,10 @@ class ObjectCaller:
         declared = self._machine.declared_errors
         if len(method.bodies) > 1:
             body = method.bodies.get(version_of(answer), body)
+        if type(answer) is bytes and len(answer) > LONG_BYTES and is_long(answer):
+            return await in_thread(
+                partial(open_answer, answer, declared, method.body.name, group.id, body)
+            )
         return open_answer(answer, declared, method.body.name, group.id, body)
 
     async def pack_query(
@@ -437,9 +477,13 @@ class ObjectCaller:
             older = method.bodies[method.in_use(calls.version) or method.newest]
             if older is not body:
                 with suppress(WireError):  # the group may have been upgraded since
-                    body, arguments = older, older.pack(args, kwargs, converts=True)
+                    body, arguments = (
+                        older,
+                        await pack_anywhere(partial(older.pack, converts=True), args, kwargs),
+                    )
         if arguments is None:
-            arguments = body.pack(args, kwargs, calls.checks_arguments)
+            pack_body = partial(body.pack, converts=calls.checks_arguments)
+            arguments = await pack_anywhere(pack_body, args, kwargs)
         if method.feature_level > calls.level:
             await self.require_level(group, method.feature_level, body.name)
         return await self.for_level(group, body, arguments) if has_typed(arguments) else arguments

@@ -15,6 +15,7 @@ from .. import _features
 from .._errors import VersionError
 from .._machine import ApplyContext
 from .._types import Index
+from ..group import Postponed, is_large
 from ._caller import ObjectCaller, ObjectGroup
 from ._checking import check_exchange
 from ._fields import FieldTable
@@ -32,12 +33,13 @@ from ._results import (
 )
 from ._waiting import NotYet
 from .exchange import Exchange
-from .values import TYPED_LEVEL, MismatchError, limits_at
+from .values import TYPED_LEVEL, UNCHANGING, MismatchError, limits_at
 
 if TYPE_CHECKING:
     from ..group import Parking, ReplayCheck
     from ._journal import Journal
     from ._replicated import Replicated
+    from ._walks import Loop
 
 
 class Running(NamedTuple):
@@ -90,6 +92,10 @@ class Calls:
         """What a built-in type keeps on this replica only. It is not part of the state."""
         self.exchange: Exchange | None = None
         """Timers, messages and transactions. It is replicated state, which most groups lack."""
+        self.may_postpone = False
+        """Whether the applier is calling from the event loop, and so handles `Postponed`."""
+        self.loop: Loop | None = None
+        """Set while the worker thread of a long walk runs commands or queries."""
         self.applied_name = ""
         """The logged name of the latest command. That of its body may differ between releases."""
         self.plain_calls: Final = Counter[str]()
@@ -147,8 +153,10 @@ class Calls:
         try:
             if self.journal is None or context is None:
                 result = body.run(self._machine, arguments)
-            else:
+            elif self.loop is None:
                 result = self.journal.run(body, arguments)
+            else:  # the journal records one thread
+                result = self.loop.call(partial(self.journal.run, body, arguments), body.name)
         except MismatchError as error:
             if context is None:
                 return encode_unknown(f"{error}, in the code of the replica that was asked")
@@ -159,6 +167,9 @@ class Calls:
         except Exception as error:  # noqa: BLE001  # classified below, outside this block
             raised = error
         else:
+            is_long = type(result) not in UNCHANGING and self._is_long(body, result)
+            if is_long and context is None:
+                raise Postponed
             if is_local:
                 return copy_or_encode(result, body)
             if context is None:
@@ -166,6 +177,9 @@ class Calls:
             self._note_run(body, context, None)
             depth_max = limits_at(self.level).command_result_depth
             typed = body if self.level >= TYPED_LEVEL else None
+            if is_long:
+                encode = partial(encode_result, result, body.name, depth_max, typed, self.level)
+                raise Postponed(encode)
             return encode_result(result, body.name, depth_max, typed, self.level)
         finally:
             self._running = None
@@ -179,6 +193,17 @@ class Calls:
         if self.replay is not None:
             applying = 0 if self.exchange is None else self.exchange.applying
             self.replay.note(applying or context.index, context, body.name, error)
+
+    def _is_long(self, body: Body, result: Any) -> bool:
+        """Whether a worker thread must encode a result. A built-in type that holds a large value
+        runs there already, and an entry of the exchange cannot pause between its calls.
+        """
+        return (
+            self.may_postpone
+            and not body.is_built_in
+            and not (self.exchange and self.exchange.applying)
+            and is_large((result,))
+        )
 
     def _answer(self, body: Body, error: Exception, context: ApplyContext | None) -> bytes:
         """Encode an exception as a result, or re-raise it if it is not one."""

@@ -85,7 +85,7 @@ class Body:
 
     __slots__ = (
         *("_defaults", "_is_plain", "_signature", "_tails", "_where", "annotations", "checks"),
-        *("_conforming", "function", "name", "names", "version"),
+        *("_conforming", "function", "is_built_in", "name", "names", "version"),
     )
 
     def __init__(self, function: Callable[..., Any], version: int = 1) -> None:
@@ -94,6 +94,7 @@ class Body:
         self.function: Final = function
         self.version: Final = version
         self.name: Final = function.__qualname__
+        self.is_built_in: Final = (function.__module__ or "").startswith("trioraft.")
         if (
             inspect.iscoroutinefunction(function)
             or inspect.isgeneratorfunction(function)
@@ -409,12 +410,14 @@ class Body:
                 raise
         if len(values) != len(self.names):  # outside `except`, for a clean traceback
             values = self._unpack_typed(machine, arguments)
+        loop = machine._trioraft.loop
+        function = self.function if loop is None else loop.place(self.function)
         if self._is_plain:
-            return self.function(machine, *values)
+            return function(machine, *values)
         bound = inspect.BoundArguments(
             self._signature, dict(zip(self._signature.parameters, [machine, *values], strict=True))
         )
-        return self.function(*bound.args, **bound.kwargs)
+        return function(*bound.args, **bound.kwargs)
 
     def _unpack_typed(self, machine: Replicated, arguments: dict[str, Any]) -> list[Any]:
         running = machine._trioraft.running
@@ -679,6 +682,12 @@ class Call(NamedTuple):
     arguments: dict[str, Any]
 
 
+class EncodedCall(Call):
+    """A large call that a worker thread has already encoded."""
+
+    payload: bytes | None = None
+
+
 def has_typed(arguments: dict[str, Any]) -> bool:
     """Whether any packed argument has typed parts."""
     values = arguments.values()
@@ -696,6 +705,8 @@ class CallCodec:
             WireError: an argument cannot be encoded.
         """
         if type(command) is not Call:
+            if type(command) is EncodedCall:
+                return command.payload or self.encode(Call(*command))
             raise TypeError(
                 "the group of a replicated object accepts only calls of its methods, not"
                 f" {type(command).__name__}"

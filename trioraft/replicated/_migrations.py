@@ -20,6 +20,7 @@ from ._fields import record_fields
 from ._methods import UPGRADE, Body, Command, check_version
 from ._state import library_attributes, read_attributes, to_records, write_attributes
 from ._strict import STRICT_BODY
+from ._walks import on_loop
 from .values import EXACT_LEVEL, IMMUTABLE, SortedDict, freeze_attributes
 
 if TYPE_CHECKING:
@@ -119,11 +120,17 @@ def _upgrade(machine: Replicated, version: int, is_trial: bool) -> int:
     """
     calls, before = machine._trioraft, machine._trioraft.version
     steps = [step for step in machine._trioraft_migrations.steps if before < step[0] <= version]
-    if steps:
-        roll_back, doing = None, "copying the state"
-        exchange, is_kept = calls.exchange, False
+    if not steps:
+        calls.version = before if is_trial else max(before, version)
+        return calls.version
+    exchange, doing, name = calls.exchange, "copying the state", steps[0][1].__qualname__
+
+    def migrate(roll_back: Callable[[], None]) -> dict[str, Any] | None:
+        """Return the new attributes if they are still to be checked. Tasks may run meanwhile, so
+        the old ones are put back until then.
+        """
+        nonlocal doing
         try:
-            roll_back = _keep_state(machine)
             for number, function in steps:
                 calls.migrating_from = number - 1
                 doing = f"{function.__qualname__}(), the migration to version {number},"
@@ -131,26 +138,40 @@ def _upgrade(machine: Replicated, version: int, is_trial: bool) -> int:
             doing = "checking the migrated state"
             if calls.journal is not None:
                 calls.journal.settle()
-            _check_state(machine)
-            if is_trial:
-                roll_back()
-            is_kept = not is_trial
-        except Exception as error:
-            if roll_back is not None:
-                roll_back()
-            raise MigrationError(
-                f"{doing} failed: {explain(error)}. Nothing was changed, and the group stays at"
-                f" version {before}"
-            ) from error
+                _check_attributes(machine, read_attributes(machine))
+            elif machine._trioraft_saves_attributes():
+                return read_attributes(machine)
+            else:
+                for record in machine.save():
+                    encode_value(record)
+            calls.version = before if is_trial else version
+            return None
         finally:
-            calls.migrating_from = 0
-            if calls.exchange is not None:
-                calls.exchange.end_draft(is_kept=is_kept)
-            if not is_kept:
-                calls.exchange = exchange
-            machine._trioraft_replaced()
-    if not is_trial:
-        calls.version = max(before, version)
+            if calls.version == before:
+                roll_back()
+
+    def keep(migrated: dict[str, Any]) -> None:
+        write_attributes(machine, migrated)
+        calls.version = version
+
+    try:
+        migrated = on_loop(machine, partial(migrate, _keep_state(machine)), name)
+        if migrated is not None:
+            _check_attributes(machine, migrated)
+            if not is_trial:
+                on_loop(machine, partial(keep, migrated), name)
+    except Exception as error:
+        raise MigrationError(
+            f"{doing} failed: {explain(error)}. Nothing was changed, and the group stays at"
+            f" version {before}"
+        ) from error
+    finally:
+        calls.migrating_from, is_kept = 0, calls.version != before
+        if calls.exchange is not None:
+            calls.exchange.end_draft(is_kept=is_kept)
+        if not is_kept:
+            calls.exchange = exchange
+        machine._trioraft_replaced()
     return calls.version
 
 
@@ -179,7 +200,8 @@ def _keep_state(machine: Replicated) -> Callable[[], None]:
     if calls.journal is not None:
         return partial(calls.journal.end, is_kept=False)
     if not machine._trioraft_saves_attributes():
-        records = [encode_value(record) for record in machine.save()]
+        view = on_loop(machine, machine.save, f"{type(machine).__name__}.save")
+        records = [encode_value(record) for record in view]
         return lambda: machine.load(map(decode_value, records))
     attributes = read_attributes(machine)
     copies: dict[int, Any] = {}
@@ -194,17 +216,13 @@ def _keep_state(machine: Replicated) -> Callable[[], None]:
     return partial(write_attributes, machine, copy.deepcopy(attributes, copies))
 
 
-def _check_state(machine: Replicated) -> None:
-    """Check that the state would survive a snapshot and restore unchanged.
+def _check_attributes(machine: Replicated, attributes: dict[str, Any]) -> None:
+    """Check that a state would survive a snapshot and restore unchanged.
 
     Raises:
         WireError: it would not. The message names the attribute.
     """
-    if not machine._trioraft_saves_attributes():
-        for record in machine.save():
-            encode_value(record)
-        return
-    attributes, owner = read_attributes(machine), type(machine).__name__
+    owner = type(machine).__name__
     seen: dict[int, str] = {}
     for name, value in attributes.items():
         if type(value) is SortedDict:

@@ -19,6 +19,7 @@ from types import FrameType, FunctionType
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from .._errors import WireError
+from ..group import is_large
 from ._migrations import is_migration
 from ._state import pack_attributes, per_class, read_attributes
 from ._unknown import assigned_by_methods
@@ -172,6 +173,9 @@ def _copy_state(machine: Replicated, method: str) -> dict[str, Any] | None:
     checks = machine._trioraft.plain_calls
     # NB: with `blocking = True`, commands change the state in another thread meanwhile.
     if checks[method] >= _CHECKS_MAX or machine.blocking or isinstance(machine, _Stub):
+        return None
+    if machine._trioraft.loop is not None or is_large(read_attributes(machine).values()):
+        checks[method] += 1  # copying it would block the event loop
         return None
     began = time.thread_time()
     try:

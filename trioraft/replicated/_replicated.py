@@ -21,7 +21,16 @@ import trio
 from .._errors import ConfigError, VersionError, WireError, check_flag, repr_of
 from .._machine import ApplyContext, Codec, Digest, StateMachine, is_process_local_error
 from .._types import GroupId, Index
-from ..group import Condition, LocalGroup, LocalQuestion, Pending, PrefixedView, refuse_generator
+from ..group import (
+    Condition,
+    LocalGroup,
+    LocalQuestion,
+    Pending,
+    Postponed,
+    PrefixedView,
+    is_large,
+    refuse_generator,
+)
 from ._by_name import PREPARE, prepare
 from ._bytecode import exchange_users
 from ._caller import ObjectGroup
@@ -71,8 +80,9 @@ from ._strict import (
 )
 from ._unknown import unknown_attributes
 from ._upgrade import upgrade_to
+from ._walks import Walker
 from .exchange import Exchange, answer_query, apply_entry, summarize
-from .values import TYPED_LEVEL, Annotations, Copier, freeze_attributes
+from .values import TYPED_LEVEL, UNCHANGING, Annotations, Copier, freeze_attributes
 
 _log = logging.getLogger("trioraft.node")
 
@@ -400,6 +410,8 @@ class Replicated(StateMachine):
             if body is not None and body.takes(arguments):
                 calls.applied_name = name
                 return calls.run(body, arguments, context)
+        if method is None and calls.may_postpone and Walker(self).is_long(command):
+            raise Postponed
         if name.startswith(PREFIX):
             return apply_entry(self, command, context)
         if calls.exchange is not None and (refusal := calls.exchange.refusal(command)) is not None:
@@ -451,6 +463,10 @@ class Replicated(StateMachine):
         if isinstance(method, Query) and method.body.takes(arguments):
             version = method.in_use(self._trioraft.version)
             if version is not None:
+                values = arguments.values()
+                is_flat = UNCHANGING.issuperset(map(type, values))
+                if not is_flat and self._trioraft.may_postpone and is_large(values):
+                    raise Postponed
                 return self._trioraft.run(method.bodies[version], arguments, None, is_local)
             return encode_unknown(
                 f"version {self._trioraft.version} is in use, and {method.body.name}()"
@@ -484,6 +500,9 @@ class Replicated(StateMachine):
     def _trioraft_saves_attributes(self) -> bool:
         """Whether the state is in the attributes, which is assumed unless `save` is overridden."""
         return type(self).save is Replicated.save
+
+    def _trioraft_walker(self) -> Walker:
+        return Walker(self)
 
     def _trioraft_replaced(self) -> None:
         """Called when a snapshot or a migration has replaced the attributes."""

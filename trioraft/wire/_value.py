@@ -61,18 +61,34 @@ _IDLE_BYTES_MAX: Final = 1 << 16
 """An idle decoder keeps its last input alive, so it is pooled only after inputs up to this size."""
 
 
+_ITEMS_AT_ONCE: Final = 1 << 17
+"""A value with more items, or more bytes to decode, goes through a `_YieldingStream`."""
+
+
+class _YieldingStream(BytesIO):
+    """Lets other threads run during a long call of ``cbor2``, which never releases the GIL. It
+    reads and writes a few KiB at a time, and the interpreter may switch in these methods.
+    """
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        return super().read(size)
+
+    def write(self, data: Any, /) -> int:
+        return super().write(data)
+
+
 def decode_strict(data: bytes, *, depth_max: int) -> Any:
     """Decode exactly one CBOR item that fills `data`, nested at most `depth_max` deep.
 
     Raises:
         WireError: `data` is not in the accepted subset of CBOR.
     """
-    idle = _idle[depth_max]
+    idle = _idle[depth_max] if len(data) <= _ITEMS_AT_ONCE else []
     # NB: another thread may take the last decoder at any time.
     try:
         decoder, stream = idle.pop()
     except IndexError:
-        stream = BytesIO(data)
+        stream = BytesIO(data) if len(data) <= _ITEMS_AT_ONCE else _YieldingStream(data)
         decoder = _open_decoder(stream, depth_max)
     else:
         BytesIO.__init__(stream, data)  # replaces the contents, without a copy
@@ -180,10 +196,11 @@ def encode_value(value: Any) -> bytes:
         if value < 1 << 8:
             return value.to_bytes() if value < 24 else b"\x18" + value.to_bytes()
         return b"\x19" + value.to_bytes(2) if value < 1 << 16 else b"\x1a" + value.to_bytes(4)
-    if type(value) not in _SCALARS:
-        _check(value, VALUE_DEPTH_MAX)
     try:
-        return cbor2.dumps(value)
+        if type(value) in _SCALARS or _check(value, VALUE_DEPTH_MAX) <= _ITEMS_AT_ONCE:
+            return cbor2.dumps(value)
+        cbor2.dump(value, stream := _YieldingStream())
+        return stream.getvalue()
     except UnicodeEncodeError as error:
         raise WireError("not encodable as CBOR: str with a lone surrogate") from error
 
@@ -248,16 +265,18 @@ def decode_digests(data: bytes | memoryview) -> dict[str, bytes]:
     return digests
 
 
-def _check(value: Any, depth: int) -> None:
+def _check(value: Any, depth: int) -> int:
+    """Check that a value is serializable, and return roughly how many items it has."""
     # NB: the checks for items are inlined. Most are scalars, and a call for each would take as long
     # as encoding it.
-    kind = type(value)
+    kind, count = type(value), 0
     if kind is int:
         if not _INT_MIN <= value <= _INT_MAX:
             raise WireError("not encodable as CBOR: int of more than 64 bits")
     elif kind is list or kind is tuple or kind is dict:
         if depth <= 0:
             raise WireError(f"nested more than {VALUE_DEPTH_MAX} deep, or a list or dict as a key")
+        count = len(value)
         if kind is dict:
             for key in value:
                 if type(key) not in _SCALARS:
@@ -268,12 +287,14 @@ def _check(value: Any, depth: int) -> None:
             if kind in _SCALARS or (kind is int and _INT_MIN <= item <= _INT_MAX):
                 continue
             if kind is not list or depth == 1:
-                _check(item, depth - 1)
+                count += _check(item, depth - 1)
                 continue
             # A snapshot record holds hundreds of short lists.
+            count += len(item)
             for part in item:
                 kind = type(part)
                 if kind not in _SCALARS and not (kind is int and _INT_MIN <= part <= _INT_MAX):
-                    _check(part, depth - 2)
+                    count += _check(part, depth - 2)
     elif kind not in _SCALARS:
         raise WireError(f"not encodable as CBOR: {full_name(kind)}")
+    return count

@@ -11,6 +11,7 @@ from ..._errors import BusyError, RaftError
 from ..._types import GroupKey
 from ...group import RaftGroup, driver_of
 from ...replicated import (
+    Replicated,
     calls_of,
     convert_command,
     convert_question,
@@ -20,6 +21,7 @@ from ...replicated import (
 )
 from ...wire import decode_value, encode_value
 from ._arguments import object_of
+from ._long_checks import WalkFunction
 
 _FIELDS_SECONDS: Final = 10.0
 """The timeout for recording the fields. The client's next retry starts another attempt."""
@@ -32,27 +34,25 @@ class RequestConverter:
         self._recording: set[GroupKey] = set()
         """The groups to which this node is sending its fields."""
 
-    def command(self, group: RaftGroup, command: bytes) -> bytes:
+    def command(self, group: RaftGroup, command: bytes, walk: WalkFunction) -> bytes:
         """See `convert_command`. A retry is converted again, and its session discards the copy.
 
         Raises:
             BusyError: the group has to record the fields of this node's code first.
         """
-        if is_exact(machine := object_of(group), command):
+        if walk(is_exact, machine := object_of(group), command):
             return command
         driver = driver_of(group)
-        if needs_fields(machine, command):
+        if walk(needs_fields, machine, command):
             if group.key not in self._recording:
                 self._recording.add(group.key)
                 driver.start_soon(self._record_fields, group)
             raise BusyError(f"group {group.id} has not recorded the fields of its classes yet")
-        return convert_command(machine, command, is_current=driver.is_leader)
+        return walk(convert_command, machine, command, is_current=driver.is_leader)
 
-    def query(self, group: RaftGroup, payload: bytes) -> bytes:
+    def query(self, group: RaftGroup, payload: bytes, walk: WalkFunction) -> bytes:
         """See `convert_question`."""
-        question = decode_value(payload)
-        converted = convert_question(object_of(group), question)
-        return payload if converted is question else encode_value(converted)
+        return walk(_convert_query, object_of(group), payload)
 
     async def _record_fields(self, group: RaftGroup) -> None:
         machine = object_of(group)
@@ -62,3 +62,9 @@ class RequestConverter:
                 await calls.caller.send_fields(calls.check("upgrade"), own, extend=False)
         finally:
             self._recording.discard(group.key)
+
+
+def _convert_query(machine: Replicated, payload: bytes) -> bytes:
+    question = decode_value(payload)
+    converted = convert_question(machine, question)
+    return payload if converted is question else encode_value(converted)

@@ -29,7 +29,7 @@ from ..._errors import (
     repr_of,
 )
 from ..._types import DIRECTORY, GroupKey, NodeId
-from ...group import RaftGroup, driver_of
+from ...group import LONG_BYTES, Postponed, RaftGroup, driver_of
 from ...replicated import Replicated, calls_of, check_call
 from ...sessions import (
     OWNERS_LEVEL,
@@ -50,6 +50,7 @@ from . import _plans
 from ._access import Access, covers
 from ._arguments import object_of, recreated_error
 from ._converter import RequestConverter
+from ._long_checks import LongChecks, WalkFunction
 from ._methods import METHODS, Method
 
 _REPORTS: Final = frozenset({"status", "groups", "nodes", "backup-keep"})
@@ -82,6 +83,7 @@ class NodeService:
         self._access = Access(operations.parts, clients)
         self._relay: Relay | None = None
         self._converter = RequestConverter()
+        self._checks = LongChecks(self._parts.nursery, self._submit)
 
     def is_operator(self, client: str) -> bool:
         """Whether the client with this name may use the reserved connections."""
@@ -201,27 +203,34 @@ class NodeService:
 
     def ask(self, caller: Caller, request: Ask, reply: Reply) -> None:
         """See `Service.ask`."""
+        self._checks.ask(caller, request, reply)
+
+    def _submit(self, caller: Caller, request: Ask, reply: Reply, walk: WalkFunction) -> None:
         try:
-            group, payload = self._find(caller, request)
+            group, payload = self._find(caller, request, walk)
+        except Postponed:
+            raise
         except Exception as error:  # noqa: BLE001  # the user's factory may raise anything
             reply.fail(error)
             return
         calls = calls_of(object_of(group))
         if calls.lacks_strictness and calls.is_new and request.kind is RequestKind.SESSION:
-            driver_of(group).start_soon(self._ask_when_strict, caller, request, reply)
+            driver_of(group).start_soon(self._ask_when_strict, caller, request, reply, walk)
         else:
             driver_of(group).submit(request.kind, payload, reply)
 
-    async def _ask_when_strict(self, caller: Caller, request: Ask, reply: Reply) -> None:
+    async def _ask_when_strict(
+        self, caller: Caller, request: Ask, reply: Reply, walk: WalkFunction
+    ) -> None:
         """Make a new group of a strict class strict, and then submit a client's request."""
         failure: Exception | None = BusyError("the new group is not strict yet: retry")
         try:
-            group, _ = self._find(caller, request)
+            group, _ = self._find(caller, request, walk)
             calls = calls_of(object_of(group))
             with trio.move_on_after(_STRICT_SECONDS):
                 await group.read_barrier()  # fails without a leader, so the client looks for one
                 await calls.caller.begin_strict(calls.check("upgrade"))
-                group, payload = self._find(caller, request)
+                group, payload = self._find(caller, request, walk)
                 driver_of(group).submit(request.kind, payload, reply)
                 failure = None
         except OutcomeUnknownError:
@@ -250,7 +259,7 @@ class NodeService:
                     for needed, group_id in _plans.rights_for(command):
                         self._access.check(caller.name, "this transaction", needed, group_id)
 
-    def _find(self, caller: Caller, request: Ask) -> tuple[RaftGroup, bytes]:
+    def _find(self, caller: Caller, request: Ask, walk: WalkFunction) -> tuple[RaftGroup, bytes]:
         """Validate a request, and return its group and the payload to submit."""
         self._check_ask(caller, request)
         key, kind, payload = request.group, request.kind, request.payload
@@ -261,7 +270,7 @@ class NodeService:
         converts = calls_of(machine).checks_arguments
         if kind is not RequestKind.SESSION:
             if converts:
-                payload = self._converter.query(group, payload)
+                payload = self._converter.query(group, payload, walk)
             if caller.name is not None:
                 payload = _plans.own_encoded_question(caller.name, payload)
             return group, payload
@@ -271,10 +280,10 @@ class NodeService:
             # or disable eviction.
             payload = encode_open(group.config.sessions_max)
         elif (command := command_of(payload)) is not None:
-            self._check_command(caller, group, machine, command)
-            own = self._converter.command(group, command) if converts else command
+            self._check_command(caller, group, machine, command, walk)
+            own = self._converter.command(group, command, walk) if converts else command
             if own is not command:
-                self._check_command(caller, group, machine, own)
+                self._check_command(caller, group, machine, own, walk)
             if caller.name is not None:
                 own = _plans.own_command(caller.name, own)
             if own is not command:
@@ -284,7 +293,12 @@ class NodeService:
         return group, payload
 
     def _check_command(
-        self, caller: Caller, group: RaftGroup, machine: Replicated, command: bytes
+        self,
+        caller: Caller,
+        group: RaftGroup,
+        machine: Replicated,
+        command: bytes,
+        walk: WalkFunction,
     ) -> None:
         if len(command) > group.config.entry_bytes_max:
             raise EntryTooLargeError(
@@ -293,7 +307,9 @@ class NodeService:
             )
         # NB: an unknown command would stop every replica.
         announced = partial(self._parts.node.versions.announced, driver_of(group))
-        if (name := check_call(machine, command, announced)) and caller.name is not None:
+        if len(command) > LONG_BYTES:  # a thread must not read the node's tables
+            announced = partial(dict, announced())
+        if (name := walk(check_call, machine, command, announced)) and caller.name is not None:
             self._access.check(caller.name, f"{name}()", "operate", group.id)
 
     def _check_group(self, group_id: Any) -> None:

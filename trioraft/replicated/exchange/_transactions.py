@@ -26,6 +26,7 @@ from .._checking import BYTES_MAX
 from .._methods import QUERY_STEP, CallCodec
 from .._results import encode_library_error, is_result, is_success
 from .._state import library_attributes, read_attributes, write_attributes
+from .._walks import on_loop
 from ..values import EXACT_LEVEL, Copier, SortedDict, freeze_attributes
 from ._channels import LIBRARY, LIBRARY_MESSAGES_MAX, key_of
 
@@ -203,7 +204,7 @@ class Transactions:
 
     def _try(self, steps: Steps, turn: ApplyContext) -> list[bytes]:
         """Run steps until one fails, undo them, and return their results."""
-        machine, answers = self._machine, list[bytes]()
+        machine = self._machine
         undo, failure = None, None
         try:
             undo = None if all(map(self._is_query, steps)) else _save(machine)
@@ -214,6 +215,14 @@ class Transactions:
                 raise failure
             text = f"the state of group {turn.group_id} cannot be copied: {explain(failure)}"
             return [_aborted(text)]
+        # One step of the event loop, so that no task sees the uncommitted state.
+        name = f"a step of {type(machine).__name__} in atomically"
+        return on_loop(machine, partial(self._run_and_undo, steps, turn, undo), name)
+
+    def _run_and_undo(
+        self, steps: Steps, turn: ApplyContext, undo: Callable[[], None] | None
+    ) -> list[bytes]:
+        machine, answers = self._machine, list[bytes]()
         # NB: a built-in type builds new local state for the trial. Keeping that would restart the
         # ages of all leases, so they would never expire under a stream of transactions.
         calls = machine._trioraft
@@ -357,5 +366,6 @@ def _save(machine: Replicated) -> Callable[[], None]:
         kind, attributes = type(machine), read_attributes(machine)
         frozen = freeze_attributes(attributes, kind.__name__, copier, library_attributes(kind))
         return partial(write_attributes, machine, frozen)
-    records = [encode_value(record) for record in machine.save()]
+    view = on_loop(machine, machine.save, f"{type(machine).__name__}.save")
+    records = [encode_value(record) for record in view]
     return lambda: machine.load(map(decode_value, records))

@@ -12,7 +12,7 @@ from ..._errors import OutcomeUnknownError, RaftError, ResultError
 from ..._machine import ApplyContext
 from ..._types import GroupId
 from ...client._group import RemoteGroup
-from ...group import ReadLevel
+from ...group import Postponed, ReadLevel
 from ...replicated import Body, Call, Replicated, calls_of, logged_bodies, open_answer
 from ...replicated._calls import Calls
 from ...replicated._results import Outcome, encoded, is_success, is_unknown
@@ -83,11 +83,18 @@ class Recorder:
             context: ApplyContext | None,
             is_local: bool = False,
         ) -> Any:
-            answer = run(body, arguments, context, is_local)
-            if context is not None and calls not in self._in_exchange:
-                call = Call(*bodies[body], arguments)
-                history.note(call, comparable(encoded(answer)), context, calls.level)
-            return answer
+            def note(answer: Any) -> Any:
+                if context is not None and calls not in self._in_exchange:
+                    call = Call(*bodies[body], arguments)
+                    history.note(call, comparable(encoded(answer)), context, calls.level)
+                return answer
+
+            try:
+                return note(run(body, arguments, context, is_local))
+            except Postponed as postponed:
+                if (resume := postponed.resume) is not None:
+                    postponed.resume = lambda: note(resume())
+                raise
 
         calls.run = run_and_note  # type: ignore[method-assign]  # only for this object
         self._listen(machine)

@@ -1,0 +1,84 @@
+"""Packs large arguments and opens large results in a worker thread, for a caller whose event loop
+may serve other groups.
+"""
+
+from __future__ import annotations
+
+import gc
+import operator
+from collections.abc import Callable
+from contextlib import suppress
+from types import FunctionType, ModuleType
+from typing import Any, TypeVar
+
+import outcome
+import trio
+
+from .._fairness import yielding_gil
+from ..group import is_large
+from .values import UNCHANGING
+
+T = TypeVar("T")
+
+
+def are_large(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+    """Whether packing the arguments of a call is a long walk."""
+    if kwargs:
+        return is_large((*args, *kwargs.values()))
+    return not UNCHANGING.issuperset(map(type, args)) and is_large(args)
+
+
+async def in_thread(code: Callable[[], T]) -> T:
+    """Run a long walk in a worker thread. It must have no side effects.
+
+    *Cancellation:* abandons the thread.
+    """
+    with yielding_gil():
+        return await trio.to_thread.run_sync(code, abandon_on_cancel=True)
+
+
+async def pack_anywhere(
+    pack: Callable[[tuple[Any, ...], dict[str, Any]], T],
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+) -> T:
+    """Call `pack`, in a worker thread if the arguments `are_large`. If another task changes one
+    meanwhile, call it again on the event loop, so that the result never mixes two states.
+    """
+    if not are_large(args, kwargs):
+        return pack(args, kwargs)
+    args, kwargs = (*map(_detach, args),), {name: _detach(value) for name, value in kwargs.items()}
+
+    def attempt() -> outcome.Outcome[T] | None:
+        before = _parts_of(args, kwargs)
+        packed = outcome.capture(pack, args, kwargs)
+        after = _parts_of(args, kwargs)
+        is_same = len(before) == len(after) and all(map(operator.is_, before, after))
+        return packed if is_same else None
+
+    packed = await in_thread(attempt)
+    return pack(args, kwargs) if packed is None else packed.unwrap()
+
+
+def _detach(value: Any) -> Any:
+    """Copy the top level, which is quick, and is what other tasks are most likely to change."""
+    return value.copy() if type(value) in (list, dict) else value
+
+
+def _parts_of(*values: Any) -> list[Any]:
+    """List the objects that values consist of, so that any change in them changes the list."""
+    parts, seen = [*values], set[int]()
+    for part in parts:
+        kind = type(part)
+        if kind in UNCHANGING or id(part) in seen:
+            continue
+        seen.add(id(part))
+        if not issubclass(kind, type | ModuleType | FunctionType):
+            if kind.__dictoffset__:  # packing would create the dict, which changes the referents
+                with suppress(AttributeError):
+                    object.__getattribute__(part, "__dict__")
+            parts += gc.get_referents(part)
+            if kind is dict:
+                parts += part  # keys that are strings are not among the referents
+            parts.append(part)  # marks the end of its items
+    return parts
