@@ -176,7 +176,7 @@ async def test_a_command_that_is_in_its_thread_when_the_group_stops(virtual_time
 
 
 async def test_the_groups_with_the_most_to_replay_go_first(virtual_time, caplog):
-    config = MultiRaftConfig(shutdown_timeout=2, snapshot_threads=1)
+    config = MultiRaftConfig(shutdown_timeout=1, snapshot_threads=1)
     kind = account_class(Code())
     async with running_cluster(machine=kind, nodes=1, groups=10, config=config) as cluster:
         for group_id in cluster.group_ids:
@@ -184,8 +184,8 @@ async def test_the_groups_with_the_most_to_replay_go_first(virtual_time, caplog)
                 await account(cluster, group_id=group_id).receive(1)
         cluster.nodes[1].disk.sync_seconds, begun = 0.5, trio.current_time()
         await cluster.quit(1)
-        assert saved(cluster) == [10, 9, 8]
-        assert trio.current_time() - begun < 2 + 4 * 0.5  # closing the storage syncs too
+        assert {*saved(cluster)} == {10, 9, 8, 7}
+        assert trio.current_time() - begun < 1 + 4 * 0.5  # closing the storage syncs too
         assert "of 10 groups within shutdown_timeout" in caplog.text
         await cluster.start()
         await eventually(lambda: [balances(cluster, n) for n in (1, 10)] == [[1], [10]])

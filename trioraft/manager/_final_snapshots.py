@@ -25,6 +25,9 @@ _log = logging.getLogger("trioraft.node")
 _WRITING_SHARE: Final = 0.9
 """The part of the time for writing snapshots. The rest is for entering them into the log."""
 
+_WRITERS_PER_THREAD: Final = 4
+"""A small snapshot mostly waits for syncs, which the file system combines if they overlap."""
+
 
 class FinalSnapshots:
     """Knows which groups a clean stop may have to snapshot, and takes those snapshots."""
@@ -101,16 +104,17 @@ class FinalSnapshots:
         if not groups:
             return
         groups.sort(key=lambda group: group.core.snapshot.index - group.applier.applied_index)
+        count = min(len(groups), _WRITERS_PER_THREAD * self._config.snapshot_threads)
         if isinstance(storage, DirectoryStorage):
-            storage.stop_within(seconds)
+            storage.stop_within(seconds, count)
         waiting, done = iter(groups), list[Driver]()
         with trio.CancelScope(deadline=deadline, shield=True):
             async with trio.open_nursery() as flushes, trio.open_nursery() as writers:
                 writers.cancel_scope.deadline = deadline - seconds * (1 - _WRITING_SHARE)
-                for _ in range(min(len(groups), self._config.snapshot_threads)):
+                for _ in range(count):
                     writers.start_soon(_write, waiting, flushes, done)
         if len(done) == len(groups):
-            _log.info("took snapshots of %d groups, so that they replay nothing", len(done))
+            _log.info("groups snapshotted so that they replay nothing: %d", len(done))
         else:
             _log.warning(
                 "took snapshots of %d of %d groups within shutdown_timeout (%g s): the others"

@@ -258,6 +258,10 @@ class RealDisk:
         self._tries_ring = io_uring
         self._is_logged = False
 
+    def allow_threads(self, count: int) -> None:
+        """Run this many writes and syncs at once, instead of `DISK_THREADS`."""
+        self._limiter = trio.CapacityLimiter(count)
+
     def abandoning(self) -> RealDisk:
         disk = RealDisk()
         disk._abandon_on_cancel = True

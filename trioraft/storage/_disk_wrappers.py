@@ -15,7 +15,7 @@ from typing import TypeVar
 
 import trio
 
-from ._disk import Disk, DiskFile
+from ._disk import Disk, DiskFile, RealDisk
 
 T = TypeVar("T")
 
@@ -103,8 +103,6 @@ class Shutdown:
         """An operation was abandoned. It may still be running, so the files and the lock must be
         kept until the process exits.
         """
-        self.binds_all = False
-        """Whether the deadline applies to the operations of all tasks (`BoundedDisk`)."""
 
     async def wait(self) -> None:
         """Sleep until cancelled, which starts the shutdown."""
@@ -153,6 +151,13 @@ class BoundedDisk(_IndirectDisk):
         self._own = disk.abandoning()
         self._shutdown = shutdown
         self._tasks = set[trio.lowlevel.Task]()
+        self._binds_all = False
+
+    def bind_all(self, threads: int) -> None:
+        """Apply the deadline to the operations of all tasks, and run `threads` of them at once."""
+        self._binds_all = True
+        if isinstance(self._own, RealDisk):
+            self._own.allow_threads(threads)
 
     async def bound(self, work: Callable[[], Awaitable[None]]) -> None:
         """Run `work` with the shutdown deadline applied to its disk operations."""
@@ -164,7 +169,7 @@ class BoundedDisk(_IndirectDisk):
             self._tasks.discard(task)
 
     async def _run(self, operation: Callable[[Disk], Awaitable[T]]) -> T:
-        if trio.lowlevel.current_task() not in self._tasks and not self._shutdown.binds_all:
+        if trio.lowlevel.current_task() not in self._tasks and not self._binds_all:
             return await operation(self.unbounded)
         await trio.lowlevel.checkpoint_if_cancelled()
         with self._shutdown.bound():

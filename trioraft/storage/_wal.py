@@ -469,13 +469,13 @@ class DirectoryStorage(MultiRaftStorage):
             text = "the log was closed before this write was confirmed; it may still take effect"
             shared.drop(StorageError("closed", self.config.base_dir, text))
 
-    def stop_within(self, seconds: float) -> None:
+    def stop_within(self, seconds: float, writers: int) -> None:
         """Announce that `serve` is cancelled within `seconds`. From now on, no task waits for a
-        hung disk beyond `shutdown_write_timeout` after that.
+        hung disk beyond `shutdown_write_timeout` after that, and this many `writers` of
+        snapshots may use the disk at once.
         """
-        shutdown = self._shared().shutdown
-        shutdown.binds_all = True
-        shutdown.begin(seconds)
+        self._shared().shutdown.begin(seconds)
+        self._bounded_disk.bind_all(writers)
 
     async def aclose(self) -> None:
         """Release the files and the lock, so that the storage can be reopened. After a hung write

@@ -25,10 +25,10 @@ import threading
 import time
 import traceback
 import zlib
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from hashlib import blake2b
 from heapq import nsmallest
-from typing import Any, Final, Self, TypeAlias
+from typing import Any, Final, Self
 
 import attrs
 import trio
@@ -263,11 +263,6 @@ class _ViewMetadata:
     applied_bytes: int
 
 
-_TakeView: TypeAlias = Callable[
-    [Callable[[Index], _ViewMetadata]], Awaitable[tuple[_ViewMetadata, Iterable[Any]]]
-]
-
-
 class _SupersededError(Exception):
     """The snapshot is obsolete: the leader sent a newer one, or the replica has diverged."""
 
@@ -445,13 +440,14 @@ class SnapshotTaker:
         """Snapshot a replica that has stopped, and queue the compaction that makes it count. Return
         whether that succeeded. See `Driver.has_final_snapshot` for the conditions.
         """
-        core, applier = self._core, self._applier
-        self._patience, self._metadata = FINAL_PATIENCE, None
-        if not core.configuration_at(applier.applied_index).voters:
+        core, index = self._core, self._applier.applied_index
+        if not core.configuration_at(index).voters:
             return False
         try:
-            if self._last.index < applier.applied_index:
-                await self._take_one(self._view_stopped)
+            if self._last.index < index:
+                refuse_generator(self._machine, "snapshot")
+                metadata = self._describe(index)
+                self._taken(metadata, await self._write_final(metadata))
             core.step(SnapshotTaken(self._last), self._host.now())
             self._log.compact(Compaction(self._last, core.log.start, self._last.index))
         except Exception as error:  # noqa: BLE001  # user code or the disk; other groups continue
@@ -459,14 +455,34 @@ class SnapshotTaker:
             return False
         return True
 
-    async def _view_stopped(
-        self, describe: Callable[[Index], _ViewMetadata]
-    ) -> tuple[_ViewMetadata, Iterable[Any]]:
-        metadata, read = describe(self._applier.applied_index), self._applier.views._view
-        if self._machine.blocking:
-            return metadata, await run_in_thread(read, patience=self._patience)
+    async def _write_final(self, metadata: _ViewMetadata) -> int:
+        """Unlike `_write`, hold a slot only while encoding, so that many groups share syncs."""
+        size, writer = 0, await self._log.snapshots.create(metadata.at)
         try:
-            return metadata, read()
+            async with self._host.snapshot_threads:
+                view = await self._view_stopped()
+                encoder = ViewEncoder(
+                    view, self._key, metadata.at, metadata.configuration, metadata.time
+                )
+                while not encoder.is_finished:
+                    if data := await run_in_thread(
+                        encoder.slice, patience=FINAL_PATIENCE, stop=encoder.stop
+                    ):
+                        await writer.append(data)
+                        size += len(data)
+                del view, encoder  # a copy of the state
+            await writer.commit()
+        finally:
+            with trio.move_on_after(FINAL_PATIENCE, shield=True):
+                await writer.discard()
+        return size
+
+    async def _view_stopped(self) -> Iterable[Any]:
+        read = self._applier.views._view
+        if self._machine.blocking:
+            return await run_in_thread(read, patience=FINAL_PATIENCE)
+        try:
+            return read()
         except SystemExit as error:
             raise as_exception(error) from error
 
@@ -492,7 +508,7 @@ class SnapshotTaker:
         """Take one snapshot, and return False if that failed."""
         self._metadata = None
         try:
-            await self._take_one(self._applier.views.take)
+            await self._take_one()
         except _SupersededError:
             return True
         except Exception as error:  # noqa: BLE001  # user code or the disk; the group continues
@@ -504,11 +520,11 @@ class SnapshotTaker:
         self.failure = None
         return True
 
-    async def _take_one(self, take_view: _TakeView) -> None:
+    async def _take_one(self) -> None:
         refuse_generator(self._machine, "snapshot")
         async with LimiterSlot(self._host.snapshot_threads) as slot:
             self.running_since = trio.current_time()
-            metadata, view = await take_view(self._describe)
+            metadata, view = await self._applier.views.take(self._describe)
             encoder = ViewEncoder(
                 view, self._key, metadata.at, metadata.configuration, metadata.time
             )
@@ -522,6 +538,9 @@ class SnapshotTaker:
         if metadata.at.index < self._last.index:
             await self._log.snapshots.remove(metadata.at)
             raise _SupersededError
+        self._taken(metadata, size)
+
+    def _taken(self, metadata: _ViewMetadata, size: int) -> None:
         self._is_distrusted = False
         self._weight = size if self._stores else 0
         self.saved(metadata.at)
