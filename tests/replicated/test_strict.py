@@ -55,6 +55,10 @@ class Plain(Replicated):
     def everything(self) -> dict[str, Account]:
         return self.accounts
 
+    @query
+    def take(self) -> int:
+        return self.rows.pop().balance
+
     @command
     def later(self, accounts: dict[str, Account]) -> None:
         pass
@@ -377,6 +381,13 @@ async def test_a_migration_changes_values_in_place_once_or_never(strict, fails):
         assert await machine.upgrade() == 2
         accounts = [*machine.renamed.values(), *machine.rows, *machine.tree.values()]
         assert [each.balance for each in accounts] == [2, 4, 6, 8, 10]
+
+
+def test_a_query_step_changes_nothing_in_a_strict_group():
+    machine, step = LocalObject(Strict()).object, CallCodec().encode(Call("take", 0, {}))
+    transactions = calls_of(machine).begin_exchange().transactions
+    assert not is_refusal(transactions._try((step,), ApplyContext(7, 1, 1, 1, 0.0))[0])
+    assert machine.rows == Plain().rows
 
 
 def test_a_trial_aborts_on_a_value_that_it_cannot_copy():

@@ -604,7 +604,7 @@ def _open_on_loop(machine: ReplicatedDatabase) -> None:
             raise
         raise ConfigError(
             f"schema[1] of {type(machine).__name__} did not end within {_SCRIPT_SECONDS:g} s while"
-            " the group was reopened: correct the script, or delete the group and create it again"
+            " the group was reopened: correct the script, and restart the node"
         ) from error
     finally:
         interrupter.deadline = math.inf

@@ -207,7 +207,8 @@ class Transactions:
         machine = self._machine
         undo, failure = None, None
         try:
-            undo = None if all(map(self._is_query, steps)) else _save(machine)
+            is_needless = not machine._trioraft.is_strict and all(map(self._is_query, steps))
+            undo = None if is_needless else _save(machine)
         except Exception as error:  # noqa: BLE001  # classified below, outside this block
             failure = error
         if failure is not None:
