@@ -183,9 +183,8 @@ def check_step(machine: Replicated, step: bytes) -> None:
         for body in method.bodies.values():  # an upgrade may come before the step's turn
             _check_body(machine, call, body)
         function = method.body.function
-        is_built_in = function.__module__.startswith("trioraft.")
         is_private = function.__name__.startswith("_") and function.__name__ not in _PRIVATE_STEPS
-        is_allowed = not (is_built_in and is_private)
+        is_allowed = not (method.body.is_built_in and is_private)
     else:
         is_allowed = call.name != UPGRADE and not _check_command(machine, call).is_operation
     if not is_allowed:

@@ -253,14 +253,9 @@ class Body:
     def _conforms(self, name: str, value: Any) -> bool:
         """Whether an argument needs no check, judging by its class alone."""
         if (kinds := self._conforming.get(name)) is None:
-            converter = ANYTHING if self._is_built_in else self.annotations.converter(name)
+            converter = ANYTHING if self.is_built_in else self.annotations.converter(name)
             kinds = self._conforming[name] = conforming_types(converter)
-        return type(value) in kinds or self._is_built_in
-
-    @property
-    def _is_built_in(self) -> bool:
-        """The built-in types store plain forms, which their callers convert and check."""
-        return self.function.__module__.startswith("trioraft.")
+        return type(value) in kinds or self.is_built_in
 
     def _is_default(self, name: str, value: Any) -> bool:
         """Whether an argument is its default, which need not fit, as in ``limit: int = None``."""
@@ -309,10 +304,10 @@ class Body:
     def _pack_typed(
         self, name: str, value: Any, error: WireError, level: int = FINISHED_LEVEL
     ) -> Any:
-        converter = ANYTHING if self._is_built_in else self.annotations.converter(name, level)
+        converter = ANYTHING if self.is_built_in else self.annotations.converter(name, level)
         if (numbers := pack_numbers(value, converter, DEPTH_MAX, level)) is not None:
             return numbers
-        if self._is_built_in:
+        if self.is_built_in:
             if self.function.__annotations__.get(name) != "V":
                 raise error
             kind = self.name.partition(".")[0]

@@ -93,7 +93,7 @@ def check_can_be_strict(machine: Replicated) -> None:
 def keeps_changes(machine: Replicated, body: Body) -> bool:
     """Whether a body that raises may leave changes, unless its group is strict."""
     is_stored = type(machine).store_state is not StateMachine.store_state
-    return not (is_stored or body.function.__module__.startswith("trioraft."))
+    return not (is_stored or body.is_built_in)
 
 
 def begin_journal(machine: Replicated) -> None:
