@@ -9,12 +9,14 @@ import trio
 
 import trioraft
 from tests.clocks import Gate
-from tests.manager.cluster import BASE, Cluster, Journal, eventually, running_cluster
+from tests.manager.cluster import Cluster, Journal, eventually, running_cluster
 from tests.manager.deploys import Code, account, account_class, balances, failures, replayed
-from trioraft import GroupConfig, MultiRaftConfig, SnapshotSaved
+from tests.real_node import node
+from trioraft import GroupConfig, MultiRaftConfig, SnapshotSaved, StorageConfig, WalStorage
 from trioraft.group import driver_of
 from trioraft.group.snapshots._taking import SnapshotTaker
 from trioraft.objects import Counter, Map
+from trioraft.storage import _disk
 from trioraft.testing import raft_cluster
 
 pytestmark = pytest.mark.usefixtures("final_snapshots")
@@ -135,7 +137,10 @@ async def test_a_diverged_replica_is_not_snapshotted(virtual_time):
         assert saved(cluster) == []
 
 
-async def test_ctrl_c_in_a_command_takes_no_snapshot(virtual_time):
+@pytest.mark.parametrize("nodes", [1, 3])
+async def test_ctrl_c_in_a_command_takes_no_snapshot(virtual_time, nodes):
+    """A single node applies in the storage's task, and a leader of three in the transport's."""
+
     def interrupt():
         raise KeyboardInterrupt
 
@@ -143,13 +148,15 @@ async def test_ctrl_c_in_a_command_takes_no_snapshot(virtual_time):
         async with trio.open_nursery() as nursery:
             cluster._nursery = nursery
             await cluster.start()
-            await account(cluster).receive(100)
-            await account(cluster).receive(900)
+            leader = await cluster.leader()
+            await leader.machines[1].receive(100)
+            await leader.machines[1].receive(900)
 
-    cluster = Cluster(None, machine=account_class(Code(hooks={900: interrupt})), nodes=1)
+    cluster = Cluster(None, machine=account_class(Code(hooks={900: interrupt})), nodes=nodes)
     with pytest.RaisesGroup(KeyboardInterrupt, trioraft.RaftError, flatten_subgroups=True):
         await run()
-    assert saved(cluster) == []
+    [torn] = [each for each in cluster.nodes.values() if each.machines[1].balance == 1000]
+    assert saved(cluster, torn.node_id) == []
 
 
 @pytest.mark.parametrize("ending", ["returns", "fails"])
@@ -191,17 +198,26 @@ async def test_the_groups_with_the_most_to_replay_go_first(virtual_time, caplog)
         await eventually(lambda: [balances(cluster, n) for n in (1, 10)] == [[1], [10]])
 
 
-async def test_a_hung_disk_does_not_hold_the_stop(virtual_time):
-    async def hang(call):
-        if "snapshots" in call.path:
-            await trio.sleep_forever()
+async def test_a_hung_disk_does_not_hold_the_stop(tmp_path, monkeypatch):
+    """On a real disk, whose operations cannot be cancelled."""
 
-    async with running_cluster(machine=account_class(Code()), nodes=1) as cluster:
-        await account(cluster).receive(1)
-        cluster.nodes[1].disk.hook = hang
-        with trio.fail_after(15):
-            await cluster.quit(1)
-        assert "group-1" not in cluster.nodes[1].disk.names(BASE)
+    def hang(_path):
+        reached.set()
+        released.wait(30)
+        returned.set()
+        raise OSError
+
+    reached, released, returned = (threading.Event() for _ in range(3))
+    storage = WalStorage(StorageConfig(base_dir=tmp_path, shutdown_write_timeout=0.1))
+    config = MultiRaftConfig(shutdown_timeout=1)
+    try:
+        async with trioraft.open_manager(**node(tmp_path, storage=storage, config=config)) as up:
+            await (await up.add_group(1, Tally(), members={1})).machine.add()
+            monkeypatch.setattr(_disk, "_make_directory", hang)
+        assert reached.is_set()
+        assert not returned.is_set()
+    finally:
+        released.set()
 
 
 async def test_a_failing_snapshot_affects_only_its_group(virtual_time):
