@@ -16,9 +16,11 @@ from tests.clocks import Gate, jump
 from tests.manager.cluster import eventually, running_cluster
 from trioraft import step
 from trioraft.group import driver_of, is_large, is_long
+from trioraft.manager.courier import _checking as _courier, _receiving
 from trioraft.manager.service import _converter
 from trioraft.objects import Map
 from trioraft.replicated import (
+    _atomic,
     _caller,
     _calls,
     _checking,
@@ -82,6 +84,10 @@ class Stock(trioraft.Replicated):
         BODIES.append(("take", is_on_loop()))
         rows, self.rows = self.rows, []
         return rows
+
+    @trioraft.command
+    def forward(self, target: int):
+        self.context.send(target, Stock.store, self.rows)
 
     @trioraft.command
     def crawl(self):
@@ -249,6 +255,20 @@ async def test_a_node_converts_large_arguments_for_a_strict_group_off_the_loop()
         with spying((_converter, "is_exact"), (_converter, "convert_command")) as seen:
             assert await loose.receive([{"count": number} for number in range(9000)]) == 9000
         assert seen == {"is_exact": False, "convert_command": False}
+
+
+async def test_a_large_message_and_large_steps_are_checked_off_the_loop():
+    async with two_nodes(Stock, Stock) as world:
+        first, second = world.objects
+        await first.store(ROWS)
+        walks = (_receiving, "size_of"), (_courier, "check_step"), (_atomic, "open_answer")
+        with spying(*walks) as seen:
+            await first.forward(2)
+            await eventually(lambda: world.replica(2).machine.rows)
+            results = await world.client.atomically(step(first.store, []), step(second.take))
+        assert results[1] == ROWS
+        assert seen == {"size_of": False, "check_step": False, "open_answer": False}
+        assert all(on_loop for _, on_loop in BODIES)
 
 
 async def test_nothing_reads_the_state_between_a_body_and_its_large_result():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine, Iterable, Sequence
+from functools import partial
 from typing import Any, NamedTuple, NoReturn, TypeVar, cast, overload
 
 from .._errors import (
@@ -18,6 +19,7 @@ from .._types import GroupId
 from ..sessions import LoopGuard
 from ._caller import ObjectGroup
 from ._calls import Calls
+from ._large import walk
 from ._methods import QUERY_STEP, Call, CallCodec, Command, Query
 from ._results import is_unknown, open_answer, version_of
 from ._steps import Step
@@ -162,12 +164,8 @@ async def _run(steps: Sequence[Step[Any]]) -> tuple[Any, ...]:
         calls = parts[0][0].step._machine._trioraft
         is_committed, answers = await transact(calls.caller, _group_of(calls), plan)
         if is_committed:
-            found = {
-                each.number: each.step._finish(_open(each, answer))
-                for packed, own in zip(parts, answers, strict=True)
-                for each, answer in zip(packed, own, strict=True)
-            }
-            return tuple(found[number] for number in range(len(steps)))
+            size = sum(len(answer) for own in answers for answer in own)
+            return await walk(size, partial(_open_all, parts, answers))
         failed, answer = parts[len(answers) - 1][len(answers[-1]) - 1], answers[-1][-1]
         if not (is_unknown(answer) and await _is_outdated(failed)):
             _raise(failed, answer)
@@ -203,6 +201,15 @@ async def _is_outdated(packed: _Packed) -> bool:
     group = _group_of(calls)
     await group.retry(group.read_barrier)
     return method.in_use(calls.version) != packed.call.version
+
+
+def _open_all(parts: list[list[_Packed]], answers: Sequence[Sequence[bytes]]) -> tuple[Any, ...]:
+    found = {
+        each.number: each.step._finish(_open(each, answer))
+        for packed, own in zip(parts, answers, strict=True)
+        for each, answer in zip(packed, own, strict=True)
+    }
+    return tuple(found[number] for number in range(len(found)))
 
 
 def _open(packed: _Packed, answer: bytes) -> Any:

@@ -6,10 +6,12 @@ ordinary one, so defaults and default factories are evaluated once, and not on e
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from .._errors import VersionError, WireError, repr_of
 from .._platform import signature_of
+from ._large import walk
 from ._methods import LIBRARY_PREFIX, Body, Call, Query, fields_in_code
 from ._results import encode_result, encode_unknown, is_unknown, open_answer
 from .values import TYPED_LEVEL, is_typed, pack, unpack
@@ -59,7 +61,8 @@ async def call_by_name(
         if prepared["fields"]:
             await calls.caller.check_fields(group, arguments, prepared["fields"], method)
         answer = await calls.caller.submit(group, Call(name, prepared["version"], arguments))
-    return open_answer(answer, declared, method, group.id)
+    size = len(answer) if isinstance(answer, bytes) else 0
+    return await walk(size, partial(open_answer, answer, declared, method, group.id))
 
 
 def prepare(machine: Replicated, request: dict[str, Any]) -> bytes:

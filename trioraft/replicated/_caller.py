@@ -135,14 +135,25 @@ class ObjectCaller:
         method: Command[..., Any],
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
+        convert: Callable[[tuple[Any, ...], dict[str, Any]], Any] | None = None,
     ) -> Any:
-        """Execute a command and return its result. `Replicated` lists the errors."""
+        """Execute a command and return its result. `Replicated` lists the errors.
+
+        Args:
+            convert: `Method.convert`, if the arguments were too large to convert them at once.
+        """
         group.loop_guard.check(method.body.name)
         # The common case avoids the cost of another coroutine.
         is_ready = EXCHANGE_LEVEL <= self._calls.level >= method.feature_level
-        if are_large(args, kwargs) or (self._packing_lock and self._packing_lock.locked()):
+        if (
+            convert
+            or are_large(args, kwargs)
+            or (self._packing_lock and self._packing_lock.locked())
+        ):
             self._packing_lock = self._packing_lock or trio.Lock()
             async with self._packing_lock:  # later commands must not overtake a large one
+                if convert is not None:
+                    args, kwargs, _ = await pack_anywhere(convert, args, kwargs)
                 call = await self.pack_command(group, method, args, kwargs)
         elif (fitted := self._fit(method, args, kwargs) if is_ready else None) is None:
             call = await self.pack_command(group, method, args, kwargs)

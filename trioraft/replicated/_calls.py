@@ -167,7 +167,10 @@ class Calls:
         except Exception as error:  # noqa: BLE001  # classified below, outside this block
             raised = error
         else:
-            is_long = type(result) not in UNCHANGING and self._is_long(body, result)
+            # A built-in type that holds a large value is in a thread already.
+            is_long = (
+                not body.is_built_in and type(result) not in UNCHANGING and self._is_long(result)
+            )
             if is_long and context is None:
                 raise Postponed
             if is_local:
@@ -194,13 +197,12 @@ class Calls:
             applying = 0 if self.exchange is None else self.exchange.applying
             self.replay.note(applying or context.index, context, body.name, error)
 
-    def _is_long(self, body: Body, result: Any) -> bool:
-        """Whether a worker thread must encode a result. A built-in type that holds a large value
-        runs there already, and an entry of the exchange cannot pause between its calls.
+    def _is_long(self, result: Any) -> bool:
+        """Whether a worker thread must encode a result. An entry of the exchange cannot pause
+        between its calls.
         """
         return (
             self.may_postpone
-            and not body.is_built_in
             and not (self.exchange and self.exchange.applying)
             and is_large((result,))
         )

@@ -1,5 +1,5 @@
-"""Packs large arguments and opens large results in a worker thread, for a caller whose event loop
-may serve other groups.
+"""Packs large arguments and opens large results in a worker thread, for callers and nodes whose
+event loop may serve other groups.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import outcome
 import trio
 
 from .._fairness import yielding_gil
-from ..group import is_large
+from ..group import LONG_BYTES, is_large
 from .values import UNCHANGING
 
 T = TypeVar("T")
@@ -23,9 +23,11 @@ T = TypeVar("T")
 
 def are_large(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
     """Whether packing the arguments of a call is a long walk."""
-    if kwargs:
-        return is_large((*args, *kwargs.values()))
-    return not UNCHANGING.issuperset(map(type, args)) and is_large(args)
+    values = (*args, *kwargs.values()) if kwargs else args
+    for value in values:
+        if type(value) not in UNCHANGING:
+            return is_large(values)
+    return False
 
 
 async def in_thread(code: Callable[[], T]) -> T:
@@ -35,6 +37,11 @@ async def in_thread(code: Callable[[], T]) -> T:
     """
     with yielding_gil():
         return await trio.to_thread.run_sync(code, abandon_on_cancel=True)
+
+
+async def walk(size: int, code: Callable[[], T]) -> T:
+    """Call `code`, which walks `size` encoded bytes, `in_thread` if that may take long."""
+    return await in_thread(code) if size > LONG_BYTES else code()
 
 
 async def pack_anywhere(

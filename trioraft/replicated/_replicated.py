@@ -170,11 +170,11 @@ class Replicated(StateMachine):
     A list, dict, set or mutable record must not be referenced twice in the state, or snapshots
     fail. Store it once, and refer to it by key.
 
-    A snapshot blocks the event loop while it copies the mutable containers: about 10 ms for 100,000
-    strings or numbers, and several times that for as many lists. For larger state, use
-    `trioraft.objects.SortedDict`, which is copy-on-write; or set ``blocking = True`` to run
-    everything in worker threads; or override `save` and `load`. Attributes of
-    unsupported types also need a custom `save` and `load`.
+    **Large values pause only their group**, because the library copies and encodes them in a worker
+    thread. The bodies of a strict class may then run in that thread too. Other bodies always run on
+    the event loop, unless the class sets ``blocking = True``. Outside strict groups, a snapshot or
+    a transaction copies all mutable parts of the state, and attributes of unsupported types need a
+    custom `save` and `load`.
 
     **Versions.** During a rolling upgrade, new code must not propose what old code cannot apply,
     and must still understand the existing log. So when a command's body or parameters change, give
@@ -439,6 +439,13 @@ class Replicated(StateMachine):
         """:meta private:"""
         match query:
             case [name, arguments] if isinstance(name, str) and isinstance(arguments, dict):
+                for value in arguments.values():
+                    if (
+                        type(value) not in UNCHANGING
+                        and self._trioraft.may_postpone
+                        and is_large([value])
+                    ):
+                        raise Postponed
                 method, exchange = self._trioraft_methods.get(name), self._trioraft.exchange
                 if not isinstance(method, Query):
                     if name == PREPARE:
@@ -463,10 +470,6 @@ class Replicated(StateMachine):
         if isinstance(method, Query) and method.body.takes(arguments):
             version = method.in_use(self._trioraft.version)
             if version is not None:
-                values = arguments.values()
-                is_flat = UNCHANGING.issuperset(map(type, values))
-                if not is_flat and self._trioraft.may_postpone and is_large(values):
-                    raise Postponed
                 return self._trioraft.run(method.bodies[version], arguments, None, is_local)
             return encode_unknown(
                 f"version {self._trioraft.version} is in use, and {method.body.name}()"
@@ -567,7 +570,7 @@ class Replicated(StateMachine):
             head = itertools.chain(head, Exchange.records(exchanged))
         if (type(self).save, type(self).digest) != (Replicated.save, Replicated.digest):
             return PrefixedView(head, self.save())
-        # Records and digests share one copy, because copying blocks the event loop.
+        # Records and digests share one copy, because copying pauses the group.
         frozen = _freeze(self)
         kind, started = type(self), StartedDigests()
         digest = functools.partial(_digest, kind, frozen, exchanged, started)

@@ -5,6 +5,8 @@ know would stop every replica.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
+from typing import TypeVar
 
 from ..._errors import BusyError, VersionError, WireError
 from ...replicated import (
@@ -16,9 +18,12 @@ from ...replicated import (
     check_step,
     convert_call,
     has_typed,
+    walk,
 )
 from ...replicated.exchange import MessageFailure, resolve
 from ._replica import Replica
+
+T = TypeVar("T")
 
 
 class Checker:
@@ -31,7 +36,7 @@ class Checker:
     async def resolve(self, deferred: bytes) -> bytes | MessageFailure:
         """Return the encoded command for a deferred call."""
         await self._begin_strict()  # if it raises, the call waits for the feature level
-        return await self._admit(lambda: resolve(self._machine, deferred))
+        return await self._admit(lambda: resolve(self._machine, deferred), len(deferred))
 
     async def check_step(self, step: bytes) -> bytes | MessageFailure:
         """Return a step of a transaction as this group logs it, if it can run it."""
@@ -39,28 +44,31 @@ class Checker:
             await self._begin_strict()
         except VersionError as error:
             return MessageFailure.of(error)
-        return await self._admit(lambda: convert_call(self._machine, CallCodec().decode(step)))
+        return await self._admit(
+            lambda: convert_call(self._machine, CallCodec().decode(step)), len(step)
+        )
 
     async def _begin_strict(self) -> None:
         calls = calls_of(self._machine)
         await calls.caller.begin_strict(calls.check("upgrade"))
 
-    async def _admit(self, build: Callable[[], Call | MessageFailure]) -> bytes | MessageFailure:
-        found = await self._attempt(build)
+    async def _admit(
+        self, build: Callable[[], Call | MessageFailure], size: int
+    ) -> bytes | MessageFailure:
+        found = await self._attempt(build, size)
         # This replica may lag behind an upgrade, or behind the fields that it has just proposed.
         if isinstance(found, MessageFailure) and (not self._is_current or _is_not_in_use(found)):
             await self._replica.catch_up()
             self._is_current = True
-            found = await self._attempt(build)
+            found = await self._attempt(build, size)
         if isinstance(found, MessageFailure) and _is_not_in_use(found):
             return MessageFailure(VersionError.__name__, found.text)
         return found
 
-    async def _attempt(self, build: Callable[[], Call | MessageFailure]) -> bytes | MessageFailure:
-        try:
-            call = build()
-        except Exception as error:  # noqa: BLE001  # packing a default runs code of the user
-            return MessageFailure.of(error)
+    async def _attempt(
+        self, build: Callable[[], Call | MessageFailure], size: int
+    ) -> bytes | MessageFailure:
+        call = await walk(size, partial(_or_failure, build))
         if isinstance(call, MessageFailure):
             return call
         method, calls = self._machine._trioraft_methods.get(call.name), calls_of(self._machine)
@@ -75,12 +83,19 @@ class Checker:
                 )
         except (VersionError, WireError) as error:
             return MessageFailure.of(error)
-        try:
-            encoded = CallCodec().encode(call)
-            check_step(self._machine, encoded)  # the rules for messages and timers are the same
-        except Exception as error:  # noqa: BLE001  # unpacking an argument runs code of the user
-            return MessageFailure.of(error)
+        return await walk(size, partial(_or_failure, partial(self._encode, call)))
+
+    def _encode(self, call: Call) -> bytes:
+        encoded = CallCodec().encode(call)
+        check_step(self._machine, encoded)  # the rules for messages and timers are the same
         return encoded
+
+
+def _or_failure(code: Callable[[], T]) -> T | MessageFailure:
+    try:
+        return code()
+    except Exception as error:  # noqa: BLE001  # packing and unpacking run code of the user
+        return MessageFailure.of(error)
 
 
 def _is_not_in_use(failure: MessageFailure) -> bool:

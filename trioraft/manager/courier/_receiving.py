@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from ..._errors import (
@@ -15,7 +16,7 @@ from ..._errors import (
 )
 from ..._types import DIRECTORY, GroupId
 from ...group import driver_of
-from ...replicated import Replicated, encode_library_error
+from ...replicated import Replicated, encode_library_error, walk
 from ...replicated.exchange import MessageFailure, check_exchange, size_of
 from ...sessions import Waiter
 from ...wire import decode_value, encode_value
@@ -38,7 +39,7 @@ async def deliver(
     """
     match channel:
         case [int(source), str(birth), str(key), [int(), int()] as previous] if source >= 0:
-            rows = _read_messages(messages)
+            rows = await walk(_size_of_batch(messages), partial(_read_messages, messages))
         case _:
             raise WireError("a channel must be [source, birth, key, position]")
     group = parts.replicas.get(group_id)
@@ -73,6 +74,11 @@ async def _check_target(replica: Replica) -> None:
     except VersionError:
         await replica.catch_up()
         check_exchange(replica.machine)
+
+
+def _size_of_batch(rows: Any) -> int:
+    lists = [row for row in rows if type(row) is list] if type(rows) is list else []
+    return sum(len(field) for row in lists for field in row if type(field) is bytes)
 
 
 def _read_messages(rows: Any) -> list[tuple[list[int], list[Any]]]:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Final, cast, get_args
 
 import trio
 
 from ..._errors import BusyError, ConfigError, NotLeaderError, repr_of
 from ..._types import GroupId, Index
-from ...group import AppliedEntry, LocalGroup, RaftGroup, ReadLevel
-from ...replicated import calls_of, convert_question
+from ...group import AppliedEntry, LocalGroup, RaftGroup, ReadLevel, is_large
+from ...replicated import calls_of, convert_question, in_thread
 from .._parts import NodeParts
 from ._arguments import check_index, group_of, object_of
 
@@ -30,7 +31,7 @@ async def read(
         after: an index that the client has already seen. The result never reflects an older state.
     """
     group = parts.replicas.get(group_id)
-    question = _converted(group, question)
+    question = await _converted(group, question)
     if level != "stale":
         return [await group.read(question, level=level), 0]
     await _catch_up(parts, group_id, after)
@@ -38,9 +39,12 @@ async def read(
     return [found.value, found.applied_index]
 
 
-def _converted(group: RaftGroup, question: Any) -> Any:
+async def _converted(group: RaftGroup, question: Any) -> Any:
     machine = object_of(group)
-    return convert_question(machine, question) if calls_of(machine).checks_arguments else question
+    if not calls_of(machine).checks_arguments:
+        return question
+    convert = partial(convert_question, machine, question)
+    return await in_thread(convert) if is_large([question]) else convert()
 
 
 async def _catch_up(parts: NodeParts, group_id: GroupId, after: Index) -> None:
@@ -72,7 +76,7 @@ async def wait(
     local = cast(LocalGroup, calls_of(object_of(group)).group)
     try:
         await (_catch_up(parts, group_id, after) if level == "stale" else group.read_barrier())
-        attempt = await local.wait_here(_converted(group, question))
+        attempt = await local.wait_here(await _converted(group, question))
     except BusyError as error:  # to the client, that would mean too many waiters, and is final
         raise NotLeaderError(None, str(error)) from error
     if attempt is None:
@@ -113,7 +117,9 @@ async def tail(
         if not isinstance(entry, AppliedEntry):
             rows.append([entry.snapshot.index, entry.snapshot.term])
         elif entry.has_command and codec is not None:
-            rows.append([entry.index, entry.term, codec.encode(entry.command)])
+            encode = partial(codec.encode, entry.command)
+            command = await in_thread(encode) if is_large([entry.command]) else encode()
+            rows.append([entry.index, entry.term, command])
         else:
             rows.append([entry.index, entry.term, None])
     return rows
