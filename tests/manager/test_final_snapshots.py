@@ -9,7 +9,7 @@ import trio
 
 import trioraft
 from tests.clocks import Gate
-from tests.manager.cluster import Cluster, Journal, eventually, running_cluster
+from tests.manager.cluster import BASE, Cluster, Journal, eventually, running_cluster
 from tests.manager.deploys import Code, account, account_class, balances, failures, replayed
 from tests.real_node import node
 from trioraft import GroupConfig, MultiRaftConfig, SnapshotSaved, StorageConfig, WalStorage
@@ -47,6 +47,16 @@ async def test_a_deploy_replays_nothing(virtual_time, stop, in_thread):
         assert code.runs == 0
         await stop(cluster, 1)
         assert saved(cluster) == []  # there was only an election
+
+
+async def test_the_previous_snapshot_is_removed(virtual_time):
+    async with running_cluster(machine=account_class(Code()), nodes=1) as cluster:
+        for _ in range(3):
+            await account(cluster).receive(1)
+            await cluster.quit(1)
+            assert len(cluster.nodes[1].disk.names(f"{BASE}/group-1/snapshots")) == 1
+            await cluster.start()
+        await replayed(cluster, 3)
 
 
 async def test_followers_first_learn_what_is_committed(virtual_time):
@@ -180,6 +190,30 @@ async def test_a_command_that_is_in_its_thread_when_the_group_stops(virtual_time
         await cluster.start()
         await replayed(cluster, 1000)
         assert account(cluster).payments == 2
+
+
+async def test_a_long_walk_that_ends_after_the_group_stops(virtual_time):
+    gate = Gate()
+    code = Code(hooks={900: gate.wait})
+
+    class Strict(account_class(code), strict=True):
+        @trioraft.command
+        def receive_all(self, amounts: list[list[int]]) -> None:
+            code.hooks.get(amounts[0][0], bool)()
+            self.balance += len(amounts)
+
+    async with running_cluster(machine=Strict, nodes=1) as cluster:
+        await account(cluster).receive(100)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(attempt, account(cluster).receive_all, [[900]] * 50_000)
+            await gate.reached.wait()
+            nursery.start_soon(cluster.quit, 1)
+            await trio.sleep(2)
+            gate.set()
+        assert saved(cluster) == [1]
+        code.hooks.clear()
+        await cluster.start()
+        await replayed(cluster, 50_100)
 
 
 async def test_the_groups_with_the_most_to_replay_go_first(virtual_time, caplog):

@@ -740,8 +740,9 @@ class Driver:
         if check is not None and (check.changed_by or check.changed_near):
             return False
         if not applier.is_idle:
-            scope = applier._thread_scope
-            if not self.machine.blocking or scope is None or scope.cancelled_caught:
+            scope, walk = applier._thread_scope, applier.walk
+            is_walking = walk is not None and walk.entry is None and walk.resume is None
+            if not (self.machine.blocking or is_walking) or scope is None or scope.cancelled_caught:
                 return False  # a command may be half done
             applier._deliver_results()  # of the batch that ended after `close`
         snapshot = self.core.snapshot.index

@@ -15,7 +15,7 @@ from typing import Final
 import trio
 
 from .._errors import RaftError, StorageError
-from .._types import GroupId
+from .._types import EntryId, GroupId
 from ..group import Driver, defines, replays_user_code
 from ..storage import DirectoryStorage, LogStorage
 from ._config import NodeContext
@@ -112,7 +112,7 @@ class FinalSnapshots:
             async with trio.open_nursery() as flushes, trio.open_nursery() as writers:
                 writers.cancel_scope.deadline = deadline - seconds * (1 - _WRITING_SHARE)
                 for _ in range(count):
-                    writers.start_soon(_write, waiting, flushes, done)
+                    writers.start_soon(self._write, waiting, flushes, done)
         if len(done) == len(groups):
             _log.info("groups snapshotted so that they replay nothing: %d", len(done))
         else:
@@ -122,15 +122,19 @@ class FinalSnapshots:
                 *(len(done), len(groups), seconds),
             )
 
+    async def _write(
+        self, groups: Iterator[Driver], flushes: trio.Nursery, done: list[Driver]
+    ) -> None:
+        for group in groups:
+            previous = group.core.snapshot
+            if await group.taker.take_final():
+                flushes.start_soon(self._flush, group, previous, done)
 
-async def _write(groups: Iterator[Driver], flushes: trio.Nursery, done: list[Driver]) -> None:
-    for group in groups:
-        if await group.taker.take_final():
-            flushes.start_soon(_flush, group, done)
-
-
-async def _flush(group: Driver, done: list[Driver]) -> None:
-    with suppress(StorageError):
-        if isinstance(group.log, LogStorage):
-            await group.log.flush()
-        done.append(group)
+    async def _flush(self, group: Driver, previous: EntryId, done: list[Driver]) -> None:
+        with suppress(StorageError):
+            if isinstance(group.log, LogStorage):
+                await group.log.flush()
+            done.append(group)
+            # The cleaner may stop too soon. A custom storage may not have flushed at all.
+            if previous.index and isinstance(self._storage, DirectoryStorage):
+                await group.log.snapshots.remove(previous)
