@@ -12,7 +12,8 @@ level  adds
 2      typed values in calls, results and snapshots; logs that continue above a token floor
 3      waiting in line for locks and jobs, `Queue.put_new`, and operations on several keys of a map
 4      timers, messages and transactions across groups
-5      strict groups, finished values, and trials that are undone exactly
+5      strict groups, finished values, exact trials, the types of pathlib, ipaddress and numpy,
+       secrets, and the limit for wide SQL rows
 =====  =============================================================================================
 
 A released level never changes, because entries must replay under the level they were logged at.

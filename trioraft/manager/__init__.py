@@ -3,11 +3,11 @@
 All groups of a node share one transport, one listener, one write-ahead log, one clock and one view
 of peer liveness. `open_manager` is the entry point.
 
-**Task tree.** `open_manager` opens two nested nurseries. The outer one holds the *providers*, which
-serve all groups. The inner one holds the groups, and ends first::
+**Task tree.** `open_manager` opens three nested nurseries, which stop from the inside out: the
+groups, the *providers* that serve all groups, and the storage::
 
+  storage        storage.serve         writes the groups' entries, with one sync for all of them
     providers    GroupScheduler.run    steps the groups that have input
-                 storage.serve         writes the groups' entries, with one sync for all of them
                  transport.serve       sends batches to peers
                  RpcServer.serve       receives from peers and clients
                  run_ticker            deadlines, node heartbeats, liveness, request timeouts
@@ -41,7 +41,7 @@ leader's node. The router there submits it with a `RemoteToken`, which sends the
   imports the manager. `_operations` has what spans several parts, for the manager and the service.
 - Groups: `_replicas` (adding and removing), `_hosting` (running), `_resumption` (opening after a
   restart), `_draining` (before a deletion), `_balance` (bulk leadership transfers),
-  `_lease_promise`, `_versions` (application code versions).
+  `_final_snapshots` (at a clean stop), `_lease_promise`, `_versions` (application code versions).
 - Traffic: `_node` (the node as its groups see it), `_router` (incoming), `_dispatcher` (outgoing),
   `_forwards`, `_responses`, `_snapshot_traffic`, `_calling` (calls to groups on any node).
 - Peers and time: `_peers` (node heartbeats and liveness), `_address_book`, `_certificates`,

@@ -113,7 +113,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
       `sqlite3.Connection`, which is read-only in queries.
     - **A command that raises is rolled back.**
     - Queries run concurrently with commands, in other threads. Each sees a consistent snapshot.
-    - The database never blocks the event loop.
+    - Commands and queries never block the event loop.
 
     **A command behaves as in SQLite, or is rejected with a reason.** `datetime('now')` and
     ``CURRENT_TIMESTAMP`` return the command's timestamp (`ApplyContext.time`). Anything that could

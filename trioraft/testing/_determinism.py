@@ -124,8 +124,8 @@ def check(
         ConfigError: the class cannot be imported, or an argument cannot be generated.
         WireError: an argument in `commands` does not fit its annotation.
 
-    A command that changes the state and then raises only causes a `UserWarning`. Such a change is
-    not rolled back, which may be intended.
+    In a class that is not strict, a command that changes the state and then raises causes a
+    `UserWarning`. Such a change is not rolled back, which may be intended.
     """
     __tracebackhide__ = True  # makes pytest hide this frame
     program = dict(kind) if isinstance(kind, Mapping) else {None: kind}
@@ -156,8 +156,8 @@ def check(
         partial_changes = {row[6][0]: (row[6][2], row[4]) for row in own if row[4]}
         for name, (arguments, text) in partial_changes.items():
             warnings.warn(
-                f"{_show(each, name, arguments)} {text}. The change is not rolled back: validate"
-                " before changing state",
+                f"{_show(each, name, arguments)} {text}. The change is not rolled back: add"
+                " strict=True to the class, or validate before changing state",
                 stacklevel=2,
             )
 

@@ -1,8 +1,8 @@
 """Watches a replica of `check` for calls of functions whose results differ between processes.
 
-In a method body, such a call only explains a divergence that was observed. In a validator or a
-conversion hook it is a violation in itself: a validator that compares a date with the clock agrees
-on all replicas today, and rejects the same log entry when it is replayed next year.
+In a method body, such a call only explains a divergence that was observed. In a conversion hook, or
+a validator that a command runs, it is a violation in itself: a validator that compares a date with
+the clock agrees on all replicas today, and rejects the same entry when it is replayed next year.
 """
 
 from __future__ import annotations

@@ -4,6 +4,7 @@
 - `_methods`: the table of methods, with the right that each requires.
 - `_access`: what a client may do. `_plans` extends that to the groups of a transaction.
 - `_converter`: makes the arguments for a strict group match their annotations.
+- `_long_checks`: checks large requests in a worker thread.
 
 Each family of methods has a module, and `_arguments` has the checks that they share:
 

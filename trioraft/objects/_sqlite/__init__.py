@@ -15,6 +15,8 @@ and checks its statements during that time.
 - `_scripts`: runs ``schema[1]`` and migrations.
 - `_quota`: counts logical bytes.
 - `_readers`: connections for queries.
+- `_rows`: bounds the memory of one result row.
+- `_interrupt`: interrupts statements from another thread.
 - `_select`: read-only statements from clients.
 - `_view`: snapshots, digests and copies.
 - `_import`: imports a file or dump through the log.
