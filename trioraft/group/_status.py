@@ -8,12 +8,14 @@ compacted, it yields a `Reset` and continues after the snapshot.
 from __future__ import annotations
 
 from collections import deque
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self, TypeAlias
 
 import attrs
 import trio
 
 from .._errors import ConfigError, repr_of
+from .._fairness import yielding_gil
 from .._machine import Codec
 from .._types import EntryId, GroupId, Index, NodeId, Term
 from ..core import Entry, EntryKind, LoadEntries, Raft, Role
@@ -23,6 +25,7 @@ from ..wire import original
 from ._applier import Applier
 from ._pending import pending_of
 from ._problems import find_warnings
+from ._walks import LONG_BYTES
 
 if TYPE_CHECKING:
     from ..storage import LogStorage
@@ -275,7 +278,11 @@ class Tail:
             entries, _ = log.slice(self._next, _PIECE_BYTES, last - self._next + 1)
         elif self._next > log.start.index:
             entries = await self._log.read(LoadEntries(None, self._next, last, _PIECE_BYTES))
-        if entries:
+        if self._applier.walkable and any(len(each.payload) > LONG_BYTES for each in entries):
+            describe = partial(list[AppliedEntry], map(self._describe, entries))
+            with yielding_gil():
+                self._piece.extend(await trio.to_thread.run_sync(describe, abandon_on_cancel=True))
+        elif entries:
             self._piece.extend(map(self._describe, entries))
         elif self._next <= log.start.index:
             snapshot = self._core.snapshot

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, ParamSpec, Type
 
 from .._errors import ConfigError, NotAllowedError, WireError, repr_of
 from .._machine import ApplyContext
-from ..group import ROUND_SECONDS
+from ..group import ROUND_SECONDS, Postponed
 from ..replicated import (
     NotYet,
     SortedDict,
@@ -35,7 +35,14 @@ from ..replicated import (
 )
 from . import _map_steps
 from ._batches import check_write, name_bad_value, take_items, take_keys
-from ._collections import ChangesLostError, check_key, check_key_size, page_bytes_max, take_page
+from ._collections import (
+    PAGE_BYTES,
+    ChangesLostError,
+    check_key,
+    check_key_size,
+    page_bytes_max,
+    take_page,
+)
 from ._history import (
     EXPIRY_TOPIC,
     GAP_TOPIC,
@@ -49,7 +56,7 @@ from ._history import (
     version_at,
 )
 from ._quota import WithQuota, check_growth, check_room
-from ._values import Typed, encoding, specialize
+from ._values import Typed, decode_anywhere, encoding, specialize
 from ._watch import TypedWatch, Watch
 
 P = ParamSpec("P")
@@ -371,6 +378,7 @@ class Map(WithQuota, Generic[V]):
     def _trioraft_find(self, keys: list[str]) -> tuple[dict[str, tuple[Any, int]], float]:
         found: dict[str, tuple[Any, int]] = {}
         earliest, room, now = math.inf, page_bytes_max(self), _now(self)
+        long_room = room - PAGE_BYTES // 2
         for key in dict.fromkeys(take_keys("keys", keys)):
             value, version, expires = self._items.get(key, _MISSING)
             if expires <= now:
@@ -381,6 +389,8 @@ class Map(WithQuota, Generic[V]):
                     f"these keys and their values exceed {page_bytes_max(self)} bytes: read fewer"
                     " of them in one call"
                 )
+            if room < long_room and self._trioraft.may_postpone and not _is_step(self):
+                raise Postponed  # many values, each too small to move the group to a thread
             found[key], earliest = (value, version), min(earliest, expires)
         return found, earliest
 
@@ -491,6 +501,11 @@ def _context(store: Map[Any]) -> ApplyContext:
     return (running and running.context) or store.context
 
 
+def _is_step(store: Map[Any]) -> bool:
+    running = store._trioraft._running
+    return running is not None and running.context is not None
+
+
 def _now(store: Map[Any]) -> float:
     """Return the log time for the running query. Only a step of a transaction has its own."""
     running = store._trioraft._running
@@ -527,7 +542,10 @@ async def _write(
 async def _find_many(store: Map[V], name: str, keys: Iterable[str]) -> dict[str, tuple[V, int]]:
     wanted = take_keys("keys", keys)
     await _require_level(store, name)
-    return store._trioraft_decode(await store._read(store._trioraft_find, wanted))
+    found = await store._read(store._trioraft_find, wanted)
+    return (
+        await decode_anywhere(store._trioraft_decode, found) if isinstance(store, Typed) else found
+    )
 
 
 def _check_room(store: Map[Any], put: dict[str, Any], delete: list[str]) -> None:
@@ -572,7 +590,8 @@ class _TypedMap(Typed, Map[V]):
         if (found := await super().find(key)) is None:
             return None
         plain, version = found
-        return self._trioraft_values.decode(plain, key, version, _REPAIR), version
+        decode = self._trioraft_values.decode
+        return await decode_anywhere(decode, plain, key, version, _REPAIR), version
 
     @as_step(_map_steps.scan)
     async def scan(
@@ -580,7 +599,11 @@ class _TypedMap(Typed, Map[V]):
     ) -> tuple[list[tuple[str, V, int]], str | None]:
         rows, end = await super().scan(prefix, after, limit)
         decode = self._trioraft_values.decode
-        return [(key, decode(plain, key, at, _REPAIR), at) for key, plain, at in rows], end
+
+        def decode_rows(page: list[tuple[str, Any, int]]) -> list[tuple[str, V, int]]:
+            return [(key, decode(plain, key, at, _REPAIR), at) for key, plain, at in page]
+
+        return await decode_anywhere(decode_rows, rows), end
 
     def watch(self, prefix: str = "", after: int | None = None) -> Watch[V]:
         return TypedWatch(self, prefix, after, self._trioraft_values)

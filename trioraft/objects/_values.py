@@ -20,6 +20,7 @@ from types import MethodType
 from typing import Any, ClassVar, Final, TypeVar, cast
 
 from .._errors import WireError, repr_of
+from ..group import is_large
 from ..replicated import (
     LIBRARY_LEVEL,
     Calls,
@@ -30,9 +31,11 @@ from ..replicated import (
     Record,
     Replicated,
     Unsupported,
+    are_large,
     check_shared,
     converter_for,
     from_shared,
+    in_thread,
     pack,
     to_shared,
 )
@@ -258,10 +261,21 @@ class _ConvertingQuery(_Converting, Query[..., Any]):
     pass
 
 
+async def decode_anywhere(decode: Callable[..., T], plain: Any, *rest: Any) -> T:
+    """Call `decode`, in a worker thread if its first argument is large."""
+    run = functools.partial(decode, plain, *rest)
+    return await in_thread(run) if is_large([plain]) else run()
+
+
 def encoding(method: Command[..., Any], name: str) -> Any:
     """Return a command that converts its argument `name` before it is proposed."""
 
     def call(machine: Any, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+        if are_large(args, kwargs):
+            calls, convert = machine._trioraft, functools.partial(command.convert, machine)
+            group = calls.check(method.name)
+            method.body.check(args, kwargs)
+            return cast("Calls", calls).caller.propose(group, method, args, kwargs, convert)
         args, kwargs, _ = command.convert(machine, args, kwargs)
         plain: Callable[..., Coroutine[Any, Any, Any]] = method.__get__(machine)
         return plain(*args, **kwargs)
@@ -274,7 +288,7 @@ def decoding(method: Query[..., Any], decode: Callable[[Values, Any], Any]) -> A
     """Return a query whose result is passed through `decode`."""
 
     async def finish(values: Values, result: Awaitable[Any]) -> Any:
-        return decode(values, await result)
+        return await decode_anywhere(functools.partial(decode, values), await result)
 
     def call(machine: Any, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
         plain: Callable[..., Awaitable[Any]] = method.__get__(machine)

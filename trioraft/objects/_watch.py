@@ -17,7 +17,7 @@ import trio
 
 from .._errors import ConfigError, NotAllowedError, NotLeaderError, repr_of
 from ..group import QUIET, LocalGroup
-from ..replicated import LIBRARY_PREFIX, is_waiting, open_answer
+from ..replicated import LIBRARY_PREFIX, is_waiting, open_answer, walk
 from ._collections import Change
 from ._history import LEVEL
 from ._values import Values
@@ -205,7 +205,10 @@ class Watch(Generic[V]):
             await self._with_leader(partial(group.retry, group.read_barrier))
         if answer is None or is_waiting(answer):
             return None
-        return open_answer(answer, self._map.declared_errors, "Map.watch", group.id)
+        declared = self._map.declared_errors
+        return await walk(
+            len(answer), partial(open_answer, answer, declared, "Map.watch", group.id)
+        )
 
     async def _with_leader(self, call: Callable[[], Awaitable[T]]) -> T:
         """Make a call that needs a leader. On a member, it would otherwise wait indefinitely."""
