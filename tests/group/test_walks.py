@@ -387,6 +387,24 @@ async def test_tasks_see_the_old_attributes_while_a_migrated_state_is_checked():
         assert set(BODIES) == {("store", True), ("rename", True)}
 
 
+async def test_a_long_walk_is_no_reason_to_transfer_leadership():
+    async with running_cluster(nodes=3, groups=0) as cluster:
+        stocks = {node_id: Stock() for node_id in cluster.nodes}
+        for node_id, node in cluster.nodes.items():
+            group = await node.up.add_group(1, stocks[node_id], members={1, 2, 3})
+        await stocks[1].fill(6000)
+        await trio.sleep(1)
+        leader, term = group.leader, group.status().term
+        with spying((_replicated, "freeze_attributes"), gate=(gate := Gate())):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(cluster.nodes[leader].up.get_group(1).snapshot)
+                await gate.reached.wait()
+                nursery.start_soon(stocks[leader].deliver, 0)
+                await trio.sleep(5)
+                gate.set()
+        assert (group.leader, group.status().term) == (leader, term)
+
+
 async def test_a_node_rejects_a_large_invalid_command_and_serves_the_next(monkeypatch):
     def reject(*_):
         raise trioraft.WireError("too deep")

@@ -606,6 +606,8 @@ class Driver:
     def _work(self, now: Millis) -> None:
         """Poll each component for work that is due."""
         host, core, applier, taker = self.host, self.core, self.applier, self.taker
+        if applier.is_walking and core.role is Role.LEADER:
+            self._stepper.applied(applier.applied_index, now)  # restarts the stall timer
         if (
             taker.has_work
             or applier.applied_index >= taker.due_index
