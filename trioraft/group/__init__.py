@@ -26,7 +26,7 @@ Modules:
 - API: `_group`, `_status`, `_local_group` (for replicated objects), `_deprecated`
 - execution: `_driver`, `_scheduler`, `_stepper`, `_inbox`, `_nursery`, `_startup`, `_context`
 - state machine: `_applier`, `_queries`, `_parking`, `_views`, `_codec`, `_backlog`, `_walks`,
-  `snapshots`
+  `_walk_slots`, `snapshots`
 - requests: `_requests`, `_retries`, `_leadership`, `_levels`, `_tracing`
 - diagnosis: `_problems`, `_divergence`, `_state_check`, `_replay`
 """
@@ -78,6 +78,7 @@ from ._scheduler import GroupScheduler as GroupScheduler
 from ._startup import check_limit as check_limit
 from ._state_check import SIZE_CLASSES as SIZE_CLASSES, StateCheck as StateCheck
 from ._status import AppliedEntry as AppliedEntry, GroupStatus as GroupStatus, Reset as Reset
+from ._walk_slots import in_thread as in_thread
 from ._walks import (
     LONG_BYTES as LONG_BYTES,
     Postponed as Postponed,

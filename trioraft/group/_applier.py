@@ -52,6 +52,7 @@ from ._parking import Parking
 from ._queries import SLOW_SECONDS, QueryRunner, QueryThreads
 from ._startup import find_renumbered
 from ._views import ViewRequest, Views
+from ._walk_slots import walk_slot
 from ._walks import LONG_BYTES, Postponed, Walk, Walkable, is_large, is_long
 from .snapshots._restoring import defines, restore_machine
 
@@ -598,10 +599,17 @@ class Applier:
 
     async def in_thread(self, code: Callable[[], T]) -> T | None:
         """Run `code` in a worker thread. Return None if a stopping group abandoned it."""
-        if (walk := self.walk) is not None and (walkable := self.walkable) is not None:
-            code = partial(
-                walkable.run_in_thread, partial(walk.run, code, walkable), self._note_blocked
+        if (walk := self.walk) is None or (walkable := self.walkable) is None:
+            return await self._in_thread(code)
+        walking = partial(walk.run, code, walkable)
+        async with walk_slot():
+            if self.is_closed():
+                return None
+            return await self._in_thread(
+                partial(walkable.run_in_thread, walking, self._note_blocked)
             )
+
+    async def _in_thread(self, code: Callable[[], T]) -> T | None:
         # Shielded, so that stopping waits for the code: the application may close the state
         # machine's files next. `close` sets the deadline.
         with trio.CancelScope(shield=True) as self._thread_scope, yielding_gil():

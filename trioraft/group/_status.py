@@ -15,7 +15,6 @@ import attrs
 import trio
 
 from .._errors import ConfigError, repr_of
-from .._fairness import yielding_gil
 from .._machine import Codec
 from .._types import EntryId, GroupId, Index, NodeId, Term
 from ..core import Entry, EntryKind, LoadEntries, Raft, Role
@@ -25,6 +24,7 @@ from ..wire import original
 from ._applier import Applier
 from ._pending import pending_of
 from ._problems import find_warnings
+from ._walk_slots import in_thread
 from ._walks import LONG_BYTES
 
 if TYPE_CHECKING:
@@ -280,8 +280,7 @@ class Tail:
             entries = await self._log.read(LoadEntries(None, self._next, last, _PIECE_BYTES))
         if self._applier.walkable and any(len(each.payload) > LONG_BYTES for each in entries):
             describe = partial(list[AppliedEntry], map(self._describe, entries))
-            with yielding_gil():
-                self._piece.extend(await trio.to_thread.run_sync(describe, abandon_on_cancel=True))
+            self._piece.extend(await in_thread(describe))
         elif entries:
             self._piece.extend(map(self._describe, entries))
         elif self._next <= log.start.index:

@@ -20,7 +20,7 @@ from types import MethodType
 from typing import Any, ClassVar, Final, TypeVar, cast
 
 from .._errors import WireError, repr_of
-from ..group import is_large
+from ..group import in_thread, is_large
 from ..replicated import (
     LIBRARY_LEVEL,
     Calls,
@@ -35,7 +35,6 @@ from ..replicated import (
     check_shared,
     converter_for,
     from_shared,
-    in_thread,
     pack,
     to_shared,
 )

@@ -12,10 +12,8 @@ from types import FunctionType, ModuleType
 from typing import Any, TypeVar
 
 import outcome
-import trio
 
-from .._fairness import yielding_gil
-from ..group import LONG_BYTES, is_large
+from ..group import LONG_BYTES, in_thread, is_large
 from .values import UNCHANGING
 
 T = TypeVar("T")
@@ -28,15 +26,6 @@ def are_large(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
         if type(value) not in UNCHANGING:
             return is_large(values)
     return False
-
-
-async def in_thread(code: Callable[[], T]) -> T:
-    """Run a long walk in a worker thread. It must have no side effects.
-
-    *Cancellation:* abandons the thread.
-    """
-    with yielding_gil():
-        return await trio.to_thread.run_sync(code, abandon_on_cancel=True)
 
 
 async def walk(size: int, code: Callable[[], T]) -> T:

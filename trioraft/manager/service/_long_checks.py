@@ -14,9 +14,8 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 import trio
 
 from ..._errors import BusyError
-from ..._fairness import yielding_gil
 from ..._types import GroupKey
-from ...group import LONG_BYTES, Postponed, is_long
+from ...group import LONG_BYTES, Postponed, in_thread, is_long
 from ...replicated import Replicated
 from ...transport import Caller, Reply
 from ...wire import Ask, RequestKind
@@ -115,8 +114,7 @@ class LongChecks:
             except Postponed as postponed:
                 walk: Any = postponed.resume
             try:
-                with yielding_gil():
-                    await trio.to_thread.run_sync(walk, abandon_on_cancel=True)
+                await in_thread(walk)
             except Exception as error:  # noqa: BLE001  # passed to the client
                 reply.fail(error)
                 return

@@ -9,8 +9,8 @@ import trio
 
 from ..._errors import BusyError, ConfigError, NotLeaderError, repr_of
 from ..._types import GroupId, Index
-from ...group import AppliedEntry, LocalGroup, RaftGroup, ReadLevel, is_large
-from ...replicated import calls_of, convert_question, in_thread
+from ...group import AppliedEntry, LocalGroup, RaftGroup, ReadLevel, in_thread, is_large
+from ...replicated import calls_of, convert_question
 from .._parts import NodeParts
 from ._arguments import check_index, group_of, object_of
 
