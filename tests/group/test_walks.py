@@ -141,7 +141,11 @@ def spying(*functions, gate=None):
     with pytest.MonkeyPatch.context() as patch:
         for module, name in functions:
             patch.setattr(module, name, spy(name, getattr(module, name)))
-        yield seen
+        try:
+            yield seen
+        finally:
+            if gate is not None:
+                gate.set()  # or a failed test would hang
 
 
 WALKS = (
