@@ -24,6 +24,7 @@ from trioraft import (
 )
 from trioraft.objects import Map, ReplicatedDatabase, SortedDict
 from trioraft.replicated import Call, CallCodec, _journaled, calls_of, is_refusal
+from trioraft.replicated._journal import UndoError
 from trioraft.replicated._strict import STRICT_CALL
 from trioraft.replicated.exchange._deferred import failure_in
 from trioraft.testing import LocalObject
@@ -158,16 +159,51 @@ def test_a_value_that_cannot_be_stored_fails_its_command(function, facts):
     assert vars(local.object) == vars(Plain())
 
 
-@pytest.mark.parametrize("name", ["accounts", "tree"])
-def test_a_delete_during_an_iteration_fails(name):
-    def clear(self):
-        for key in getattr(self, name):
-            del getattr(self, name)[key]
+@pytest.mark.parametrize(
+    ("name", "keys"),
+    [("tree", iter), ("accounts", iter), ("accounts", reversed), ("accounts", lambda d: d.keys())],
+)
+def test_a_change_of_keys_during_an_iteration_fails(name, keys):
+    def rename(self):
+        items = getattr(self, name)
+        for key in keys(items):
+            items[key.upper()] = items.pop(key)
 
     local = LocalObject(Strict())
     with pytest.raises(RuntimeError, match=f"'{name}'.* changed size"):
-        run(local, clear)
+        run(local, rename)
     assert vars(local.object) == vars(Plain())
+
+
+@pytest.mark.parametrize("key", [1, None])
+def test_keys_of_another_type_are_undone(key):
+    def replace(self):
+        self.tree["a"].balance = 0
+        self.tree.clear()
+        self.tree[key] = Account(1)
+        raise ValueError("late")
+
+    local = LocalObject(Strict())
+    with pytest.raises(ValueError, match="late"):
+        run(local, replace)
+    assert vars(local.object) == vars(Plain())
+
+
+def test_a_failed_undo_is_not_a_result():
+    class Key(int):
+        is_broken = False
+
+        def __hash__(self):
+            assert not self.is_broken
+            return 1
+
+    def add(self):
+        self.accounts[Key()] = Account(0)
+        Key.is_broken = True
+        raise ValueError("late")
+
+    with pytest.raises(UndoError, match="cannot be undone"):
+        run(LocalObject(Strict()), add)
 
 
 def test_a_key_that_changes_its_hash_is_undone():
@@ -340,7 +376,9 @@ async def test_snapshots_store_whether_a_group_is_new_or_strict():
     machine = Strict()
     OneLog(machine)
     assert restored(Plain()) == (False, False)
+    calls_of(machine).level = 4
     assert restored(machine) == (True, False)
+    calls_of(machine).level = 5
     await machine.later({})
     assert restored(machine) == restored(machine, Plain) == (False, True)
 
@@ -398,6 +436,13 @@ def test_a_trial_aborts_on_a_value_that_it_cannot_copy():
     assert "'counts'" in failure.text
     assert "defaultdict" in failure.text
     assert not machine.counts
+
+
+def test_an_earlier_view_does_not_decide_a_trial():
+    machine = Plain()
+    machine.tree = SortedDict([("a", defaultdict(int))])
+    machine.snapshot()
+    assert "defaultdict" in trial(machine, lambda self: self.tree["a"].update(n=1)).text
 
 
 def test_a_trial_keeps_a_shared_value_of_a_sorted_dict_shared():

@@ -103,8 +103,9 @@ class ReplayCheck:
         self._changes.append((run, has_raised))
 
     def _judge(self, index: Index, at: ApplyContext, method: str, error: Exception | None) -> None:
-        name = "upgrade" if method == "_upgrade" else method
-        text = f"{type(self._driver.machine).__name__}.{name}() " + (
+        # The library's bodies for upgrade entries are not methods.
+        name = method if "." in method else f"{type(self._driver.machine).__name__}.upgrade"
+        text = f"{name}() " + (
             f"raised when this replica first applied index {index}, but succeeds in the replay"
             if error is None
             else f"succeeded when this replica first applied index {index}, but raises"

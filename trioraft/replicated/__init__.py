@@ -46,7 +46,7 @@ Modules:
 - `_results`: the encoding of return values and exceptions.
 - `values`: what arguments, results and attributes may be, and how they are copied and packed.
 - `_fields`: keeps a new field or enum member out of the log until an upgrade.
-- `_state`: snapshot records and digests.
+- `_state` and `_snapshot_header`: snapshot records and digests.
 - `_context`: the methods of `Replicated.context`.
 - `exchange`: timers, messages and transactions across groups.
 - `_steps` and `_atomic`: `step` and `atomically`, the API of transactions.

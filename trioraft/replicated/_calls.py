@@ -238,6 +238,13 @@ class Calls:
             self.exchange = Exchange(self._machine)
         return self.exchange
 
+    def end_draft(self, before: Exchange | None, *, is_kept: bool) -> None:
+        """Keep or undo the timers and messages of a body, which began with this exchange."""
+        if self.exchange is not None:
+            self.exchange.end_draft(is_kept=is_kept)
+        if not is_kept:
+            self.exchange = before
+
     def notify(self, index: Index, topic: str | None, mark: int = 0) -> None:
         """Wake the queries that wait for `topic`, once the entry at `index` is applied.
 

@@ -32,6 +32,12 @@ _NOT_COPIED: Final = IMMUTABLE | {MethodType}
 _NOTHING: Final[dict[str, Any]] = {}
 
 
+class UndoError(BaseException):
+    """A command could not be undone, for example because the ``__hash__`` of a key raised. It is
+    not an `Exception`, so it never becomes a result, and the replica stops.
+    """
+
+
 class Journal:
     """Records what commands do to one object, from `begin` to `end`."""
 
@@ -85,10 +91,7 @@ class Journal:
             self._stop()
             if not is_trial:
                 self.end(is_kept=is_kept)
-                if calls.exchange is not None:
-                    calls.exchange.end_draft(is_kept=is_kept)
-                if not is_kept:
-                    calls.exchange = exchange
+                calls.end_draft(exchange, is_kept=is_kept)
         return result
 
     def use(self, name: str, value: Any) -> Any:
@@ -168,14 +171,17 @@ class Journal:
         """Keep or undo all changes to attributes since `begin`. Without any, do nothing."""
         self._stop()
         before, self._before = self._before, None
-        for changes in self._changes.values():
-            if is_kept:
-                changes.keep()
-            else:
-                changes.undo()
+        try:
+            for changes in self._changes.values():
+                if is_kept:
+                    changes.keep()
+                else:
+                    changes.undo()
+            if before is not None and not is_kept:
+                write_attributes(self._machine, before)
+        except Exception as error:
+            raise UndoError(f"a command of {self._owner} cannot be undone: {error!r}") from error
         self._changes.clear()
-        if before is not None and not is_kept:
-            write_attributes(self._machine, before)
         effects, self.on_keep = self.on_keep, []
         for effect in effects if is_kept else ():
             effect()

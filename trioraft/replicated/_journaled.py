@@ -12,7 +12,7 @@ nothing. C code that copies a dict, as ``{**items}`` does, calls the methods bel
 from __future__ import annotations
 
 import threading
-from collections.abc import ItemsView, Iterator, ValuesView
+from collections.abc import ItemsView, Iterator, KeysView, ValuesView
 from typing import Any, ClassVar, Final, Self
 
 from .values import IMMUTABLE, STORED_DEPTH_MAX, Copier, SortedDict, StateDict
@@ -34,7 +34,17 @@ class Changes:
     """What a command, or the steps of a trial, have done to one container."""
 
     __slots__ = (
-        *("backup", "container", "deleted", "fresh", "kind", "mark", "old", "resizes"),
+        *(
+            "backup",
+            "container",
+            "fresh",
+            "has_deleted",
+            "kind",
+            "mark",
+            "old",
+            "original",
+            "resizes",
+        ),
         *("thread", "where"),
     )
 
@@ -47,10 +57,15 @@ class Changes:
         """The keys whose values belong to the running command."""
         self.resizes = 0
         """How many keys were added or removed."""
-        self.deleted: dict[Any, None] = {}
-        """The keys that were removed. Those of a `SortedDict` are as it had them: 1, not 1.0."""
+        self.has_deleted = False
         self.backup: dict[Any, Any] | None = None
-        """The items before the first mutable key was added, which may not be found again."""
+        """Of a dict: the items before the first mutable key was added, which may not be found
+        again.
+        """
+        self.original: SortedDict[Any, Any] | None = None
+        """Of a `SortedDict`: its original items, once a key is added or removed. Its new keys may
+        not be comparable with the old ones.
+        """
         history = getattr(container, "_history", None)
         self.mark = 0 if history is None else len(history)
         """The original length of `StateDict._history`."""
@@ -68,9 +83,9 @@ class Changes:
         """Replace the values that the command had by checked copies. Call it after `close`."""
         container = self.container
         for key in self.fresh:
-            if type(key) not in IMMUTABLE and key in container:
+            if type(key) not in IMMUTABLE:
                 copier.copy(key, where)  # rejects an unsupported one
-            if type(value := container.get(key)) not in IMMUTABLE:
+            if type(value := container[key]) not in IMMUTABLE:
                 container[key] = copier.copy(value, where, STORED_DEPTH_MAX - 1)
         self.fresh.clear()
 
@@ -81,12 +96,12 @@ class Changes:
 
     def undo(self) -> None:
         container = self.container
+        if self.original is not None:
+            container._take_over(self.original)
+            return
         if self.backup is not None:
             container.clear()
             container.update(self.backup)
-        for key in self.deleted if self.kind is SortedDict else ():
-            container.pop(key, None)
-            container[key] = None
         for key, value in self.old.items():
             if value is _ABSENT:
                 container.pop(key, None)
@@ -95,7 +110,7 @@ class Changes:
         if (history := getattr(container, "_history", None)) is None:
             return
         del history[self.mark :]
-        if self.deleted:  # such a key is now at the end, and may be an equal of the original
+        if self.has_deleted:  # such a key is now at the end, and may be an equal of the original
             order: dict[Any, Any] = {}
             for key in history:
                 if order.pop(key, _ABSENT) is _ABSENT:
@@ -143,10 +158,11 @@ class _Journaled:
             old = self._plain.__getitem__(self, key)
         except KeyError:
             old = _ABSENT
-        changes.old.setdefault(key, old)
+        hash(key)  # a `SortedDict` has not checked that
         if old is _ABSENT:
-            changes.resizes += 1
             self._before_adding(key)
+            changes.resizes += 1
+        changes.old.setdefault(key, old)
         changes.fresh[key] = None
         self._plain.__setitem__(self, key, value)
 
@@ -154,11 +170,12 @@ class _Journaled:
         changes, old = self._changes, self._plain.__getitem__(self, key)
         self._before_deleting(key)
         changes.old.setdefault(key, old)
+        changes.fresh.pop(key, None)
         changes.resizes += 1
         self._plain.__delitem__(self, key)
 
     def _before_adding(self, key: Any) -> None:
-        pass
+        raise NotImplementedError
 
     def _before_deleting(self, key: Any) -> None:
         raise NotImplementedError
@@ -182,14 +199,25 @@ class _Journaled:
                     " keys"
                 )
 
+    def keys(self) -> Any:
+        return _Keys(self)  # type: ignore[arg-type]  # both subclasses are mappings
+
     def values(self) -> Any:
-        return _Values(self)  # type: ignore[arg-type]  # both subclasses are mappings
+        return _Values(self)  # type: ignore[arg-type]  # as above
 
     def items(self) -> Any:
         return _Items(self)  # type: ignore[arg-type]  # as above
 
     def copy(self) -> Any:
         return self._plain(self.items())
+
+
+class _Keys(KeysView[Any]):
+    __slots__ = ()
+    _mapping: Any
+
+    def __reversed__(self) -> Iterator[Any]:
+        return reversed(self._mapping)
 
 
 class _Values(ValuesView[Any]):
@@ -226,7 +254,10 @@ class JournaledDict(_Journaled, StateDict):
             # Nothing was deleted yet, so the keys that were added are the last ones.
             self._history, changes.mark = [*dict.keys(self)], len(self) - changes.resizes
         self._history.append(key)
-        changes.deleted[key] = None
+        changes.has_deleted = True
+
+    def __reversed__(self) -> Iterator[Any]:
+        return self._unchanged(dict.__reversed__(self))
 
     def get(self, key: Any, default: Any = None, /) -> Any:
         return self[key] if key in self else default  # noqa: SIM401  # this is `get`
@@ -270,8 +301,12 @@ class JournaledSortedDict(_Journaled, SortedDict[Any, Any]):
 
     _plain = SortedDict
 
-    def _before_deleting(self, key: Any) -> None:
-        self._changes.deleted.setdefault(next(SortedDict.items_from(self, key))[0])
+    def _before_adding(self, key: Any) -> None:
+        if (changes := self._changes).original is None:
+            changes.original = SortedDict.copy(self)
+            changes.original.update(changes.old)
+
+    _before_deleting = _before_adding
 
     def __contains__(self, key: Any) -> bool:
         try:

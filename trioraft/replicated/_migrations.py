@@ -167,10 +167,7 @@ def _upgrade(machine: Replicated, version: int, is_trial: bool) -> int:
         ) from error
     finally:
         calls.migrating_from, is_kept = 0, calls.version != before
-        if calls.exchange is not None:
-            calls.exchange.end_draft(is_kept=is_kept)
-        if not is_kept:
-            calls.exchange = exchange
+        calls.end_draft(exchange, is_kept=is_kept)
         machine._trioraft_replaced()
     return calls.version
 
@@ -212,7 +209,9 @@ def _keep_state(machine: Replicated) -> Callable[[], None]:
     for name, value in attributes.items():
         if type(value) is SortedDict:
             is_shallow = calls.level < EXACT_LEVEL or name in library_attributes(type(machine))
-            copies[id(value)] = value.copy() if is_shallow else value._copy_with(copy_values)
+            copies[id(value)] = (
+                value.copy() if is_shallow else value._copy_with(copy_values, "deepcopy")
+            )
     return partial(write_attributes, machine, copy.deepcopy(attributes, copies))
 
 

@@ -14,7 +14,7 @@ import logging
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, ClassVar, Final, TypeVar, cast
+from typing import Any, ClassVar, TypeVar, cast
 
 import trio
 
@@ -38,7 +38,7 @@ from ._calls import Calls, Running
 from ._checking import EXCHANGE_LEVEL, PREFIX, records_fields
 from ._classes import check_class, check_stored, find_methods, is_of_library
 from ._context import CommandContext
-from ._fields import FieldTable, check_table
+from ._fields import FieldTable
 from ._journal import view_of
 from ._journaled import SEPARATING
 from ._methods import (
@@ -57,6 +57,7 @@ from ._methods import (
 from ._migrations import FIELDS_BODY, UPGRADE_BODY, Migrations, find_migrations
 from ._mistakes import stub_class
 from ._results import condition_of, encode_locked, encode_unknown
+from ._snapshot_header import IS_NEW, header_of, read_header
 from ._state import (
     GONE,
     StartedDigests,
@@ -85,27 +86,6 @@ from .exchange import Exchange, answer_query, apply_entry, summarize
 from .values import TYPED_LEVEL, UNCHANGING, Annotations, Copier, freeze_attributes
 
 _log = logging.getLogger("trioraft.node")
-
-_SNAPSHOT_MARK: Final = "replicated object"
-_SNAPSHOT_FORMAT: Final = 1
-_QUOTA_FORMAT: Final = 2
-"""The format of a snapshot whose header ends with a quota. Without a quota, format 1 is used."""
-_FIELDS_FORMAT: Final = 3
-"""The format of a snapshot whose header ends with a quota or None, and the fields in use."""
-_EXCHANGE_FORMAT: Final = 4
-"""Like format 3, and the records of the exchange follow the header."""
-_STRICT_FORMAT: Final = 5
-"""Like format 3, and then whether the records of the exchange follow, and whether the group is
-strict. If it is not, it has not run any command yet, and so still counts as new.
-"""
-_HEADERS: Final[dict[int, list[list[type]]]] = {
-    _SNAPSHOT_FORMAT: [[]],
-    _QUOTA_FORMAT: [[int]],
-    _FIELDS_FORMAT: [[int, dict], [type(None), dict]],
-    _EXCHANGE_FORMAT: [[int, dict], [type(None), dict]],
-    _STRICT_FORMAT: [[type(None), dict, bool, bool]],
-}
-"""The types that may follow the version in the header, by format."""
 
 
 class Replicated(StateMachine):
@@ -370,6 +350,8 @@ class Replicated(StateMachine):
         """
         initial = unpack_attributes(self._trioraft.initial, type(self))
         found = from_records(records, type(self))
+        if found.pop(IS_NEW, None) is GONE:
+            self._trioraft.has_history = False
         # NB: otherwise the object would look empty, and accept commands that the correct class
         # cannot apply.
         if initial and found and initial.keys().isdisjoint(found):
@@ -565,9 +547,11 @@ class Replicated(StateMachine):
     def snapshot(self) -> Iterable[Any]:
         """:meta private:"""
         refuse_generator(self, "save")
-        head: Iterable[Any] = [_header(self._trioraft)]
+        head: Iterable[Any] = [header_of(self._trioraft)]
         if exchanged := _freeze_exchange(self):
             head = itertools.chain(head, Exchange.records(exchanged))
+        if self._trioraft.lacks_strictness and self._trioraft.is_new:
+            head = itertools.chain(head, _to_records(self, {IS_NEW: GONE}))
         if (type(self).save, type(self).digest) != (Replicated.save, Replicated.digest):
             return PrefixedView(head, self.save())
         # Records and digests share one copy, because copying pauses the group.
@@ -579,52 +563,23 @@ class Replicated(StateMachine):
 
     def restore(self, records: Iterator[Any]) -> None:
         """:meta private:"""
-        match next(records, None):
-            case [str(mark), int(form), int(version), *rest] if mark == _SNAPSHOT_MARK:
-                pass
-            case _:
-                raise WireError(
-                    f"this snapshot is not from a replicated object such as {type(self).__name__}"
-                )
-        if form not in _HEADERS or version > self._trioraft_newest:
-            text = f"the snapshot is of version {version} of {type(self).__name__} (format {form})"
-            raise VersionError(
-                f"{text}, and the code of this node is at {self._trioraft_newest} (format"
-                f" {max(_HEADERS)})"
-            )
-        if [*map(type, rest)] not in _HEADERS[form]:
-            raise WireError(f"the snapshot header does not match its format, {form}")
-        fields = check_table(rest[1]) if form >= _FIELDS_FORMAT else {}
-        has_exchange, is_strict = rest[2:] or (form == _EXCHANGE_FORMAT, False)
-        if is_strict:
+        header = read_header(next(records, None), type(self))
+        if header.is_strict:
             check_can_be_strict(self)
-        exchange = Exchange(self) if has_exchange else None
+        exchange = Exchange(self) if header.has_exchange else None
+        self._trioraft.has_history = True
         if exchange is not None:
             exchange.load(records)
         self.load(records)
-        if is_strict:
+        if header.is_strict:
             begin_journal(self)
         else:  # a repair may go back to an earlier state
             self._trioraft.journal, self._trioraft.is_strict = None, False
-        self._trioraft.has_history = is_strict or form != _STRICT_FORMAT
         self._trioraft.exchange = exchange
-        self._trioraft.fields = fields
-        self._trioraft.version = version
-        self._trioraft.quota = rest[0] if rest else None
+        self._trioraft.fields = header.fields
+        self._trioraft.version = header.version
+        self._trioraft.quota = header.quota
         self._trioraft_replaced()
-
-
-def _header(calls: Calls) -> list[Any]:
-    """Return the first record of a snapshot, in the oldest format that can hold it."""
-    has_exchange, both = calls.exchange is not None, [calls.quota, calls.fields]
-    is_new = calls.lacks_strictness and calls.is_new and calls.level >= STRICT_LEVEL
-    if calls.is_strict or is_new:
-        form, rest = _STRICT_FORMAT, [*both, has_exchange, calls.is_strict]
-    elif has_exchange or calls.fields:
-        form, rest = _EXCHANGE_FORMAT if has_exchange else _FIELDS_FORMAT, both
-    else:
-        form, rest = (_SNAPSHOT_FORMAT, []) if calls.quota is None else (_QUOTA_FORMAT, both[:1])
-    return [_SNAPSHOT_MARK, form, calls.version, *rest]
 
 
 def _unknown_warning(machine: Replicated) -> Iterator[str]:

@@ -141,13 +141,16 @@ class Copier:
         if kind is deque:
             return deque(self._items(value, where, depth), value.maxlen)
         if kind is SortedDict:
-            return value._copy_with(partial(self._items, where=where, depth=depth))
+            copy_values = partial(self._items, where=where, depth=depth)
+            return value._copy_with(copy_values, (self._is_exact, depth))
         if kind is set or kind is frozenset:
             return kind(self._hidden_items(value, where, depth))
         # NB: a large state is mostly scalars in one dict, which takes two type scans and one copy.
         old = value.values()
         keys, items = self._hidden_items(value, where, depth), self._items(old, where, depth)
-        if keys is value and items is old:
+        # `copy` keeps the layout of the table, which differs between replicas, and which a command
+        # can notice if it changes a dict while it iterates.
+        if keys is value and items is old and self._seen is not None:
             return value.copy()
         pairs = dict(zip(keys, items, strict=True))
         return pairs if kind is dict or kind is StateDict else kind(pairs)

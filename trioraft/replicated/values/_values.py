@@ -32,12 +32,12 @@ LEAF_MAX: Final = 512
 class _Leaf(Generic[K, V]):
     """A run of consecutive keys, and their values."""
 
-    __slots__ = ("is_constant", "keys", "values")
+    __slots__ = ("constant_for", "keys", "values")
 
     def __init__(self, keys: list[K], values: list[V]) -> None:
         self.keys, self.values = keys, values
-        self.is_constant = False
-        """Whether the values are known to have no mutable parts. Only a shared leaf sets this."""
+        self.constant_for: tuple[object, ...] = ()
+        """The rules by which the values are known to need no copy. Only a shared leaf has any."""
 
 
 class StateDict(dict[Any, Any]):
@@ -195,21 +195,32 @@ class SortedDict(MutableMapping[K, V]):
     def __len__(self) -> int:
         return self._length
 
-    def _copy_with(self, copy_values: Callable[[list[V]], list[V]]) -> Self:
+    def _copy_with(self, copy_values: Callable[[list[V]], list[V]], rules: object) -> Self:
         """Return a copy whose values are copied too, leaf by leaf.
 
         Args:
             copy_values: returns its argument itself if no value has a mutable part.
+            rules: equal for functions that accept the same values. Otherwise an earlier snapshot
+                could keep this replica's trial from rejecting one.
         """
         twin = self.copy()
         for number, leaf in enumerate(twin._leaves):
-            if leaf.is_constant:
+            if rules in leaf.constant_for:
                 continue
             if (values := copy_values(leaf.values)) is leaf.values:
-                leaf.is_constant = True
+                leaf.constant_for += (rules,)
             else:
                 twin._leaves[number] = _Leaf(leaf.keys, values)
         return twin
+
+    def _take_over(self, other: Self) -> None:
+        """Replace the items with those of a copy, which must not be used again."""
+        self._leaves, self._bounds, self._own = other._leaves, other._bounds, other._own
+        self._length, self._bytes = other._length, other._bytes
+
+    def _stored_values(self) -> Iterator[V]:
+        """Yield the values. A change of the dict meanwhile may hide some, but raises nothing."""
+        return chain.from_iterable(leaf.values for leaf in self._leaves)
 
     def _is_copy_of(self, other: Self) -> bool:
         """Whether this is a `copy` of `other`, and neither has been written to since."""
