@@ -53,7 +53,7 @@ from ._queries import SLOW_SECONDS, QueryRunner, QueryThreads
 from ._startup import find_renumbered
 from ._views import ViewRequest, Views
 from ._walk_slots import walk_slot
-from ._walks import LONG_BYTES, Postponed, Walk, Walkable, is_large, is_long
+from ._walks import LONG_BYTES, Offload, Postponed, Walkable, is_large, is_long
 from .snapshots._restoring import defines, restore_machine
 
 if TYPE_CHECKING:
@@ -175,7 +175,7 @@ class Applier:
         """Why the state machine is out of use until a snapshot is restored, or None."""
         self._waiting = _NO_WAITERS
         self.parking: Parking | None = None
-        self.walk: Walk | None = None
+        self.walk: Offload | None = None
         """Set while a non-blocking state machine runs in a worker thread."""
         if self._calls is not None and not machine.blocking:
             self._calls.may_postpone = True
@@ -277,10 +277,10 @@ class Applier:
         machine: Any = self._machine
         return None if self._calls is None or machine.blocking else machine._trioraft_walker()
 
-    def begin_walk(self) -> Walk:
+    def begin_walk(self) -> Offload:
         """Run the next batch, and the queries before it, in a worker thread."""
         if self.walk is None:
-            self.walk = Walk()
+            self.walk = Offload()
         return self.walk
 
     def work(self, nursery: Nursery) -> None:
@@ -428,7 +428,7 @@ class Applier:
     def _survey(self) -> None:
         """Leave the event loop if the state may hold a large value."""
         if (walkable := self.walkable) is not None:
-            walk = Walk()
+            walk = Offload()
             walk.begin_survey(walkable)
             walk.continue_survey(walkable)
             self.walk = walk if walk.is_lasting else None
@@ -682,7 +682,7 @@ class Applier:
                 group_id, entry.index, self._machine._trioraft_code("apply", command), error
             ) from error
 
-    def _apply_walking(self, walk: Walk, command: Any, context: ApplyContext, size: int) -> Any:
+    def _apply_walking(self, walk: Offload, command: Any, context: ApplyContext, size: int) -> Any:
         """Apply a command in the thread of a long walk."""
         if (resume := walk.resume) is not None:
             walk.resume = None

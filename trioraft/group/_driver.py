@@ -729,7 +729,7 @@ class Driver:
         self.inbox.refuse_rest(stopped)
         self.proposals.abandon_from(0, reason)
 
-    def has_final_snapshot(self) -> bool:
+    def prepare_final_snapshot(self) -> bool:
         """Whether this stopped replica has commands to replay, and a state that is safe to keep
         instead. Its tasks must have exited.
         """

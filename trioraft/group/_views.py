@@ -64,7 +64,7 @@ class Views:
             Exception: whatever `describe` or the state machine raised.
             GroupStoppedError: the replica has stopped.
         """
-        request = self.request(describe, self._view, copies=True)
+        request = self.request(describe, self.view, copies=True)
         try:
             view: tuple[T, Iterable[Any]] = await request.waiter.wait()
         finally:
@@ -140,7 +140,7 @@ class Views:
         walkable = self._applier.walkable
         return bool(walkable and walkable.has_long_view() and self._applier.begin_walk())
 
-    def _view(self) -> PrefixedView:
+    def view(self) -> PrefixedView:
         view = self._machine.snapshot()
         return PrefixedView(self._applier.session_records(), view, digest_with(self._machine, view))
 

@@ -73,7 +73,7 @@ class Walkable(Protocol):
         """
 
 
-class Walk:
+class Offload:
     """The state of a group whose entries and queries currently run in a worker thread."""
 
     __slots__ = ("_next_step", "_survey", "entry", "resume")

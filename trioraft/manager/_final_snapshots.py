@@ -8,16 +8,18 @@ clients have moved on by then, and no command follows a snapshot. Only the stora
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, suppress
 from typing import Final
 
+import attrs
 import trio
 
 from .._errors import RaftError, StorageError
+from .._tasks import without_cancelled
 from .._types import EntryId, GroupId
 from ..group import Driver, defines, replays_user_code
-from ..storage import DirectoryStorage, LogStorage
+from ..storage import DirectoryStorage, LogStorage, MultiRaftStorage
 from ._config import NodeContext
 
 _log = logging.getLogger("trioraft.node")
@@ -99,7 +101,7 @@ class FinalSnapshots:
         groups = [
             group
             for group in self._groups.values()
-            if group.has_final_snapshot() and storage.recovered[group.id].record is not None
+            if group.prepare_final_snapshot() and storage.recovered[group.id].record is not None
         ]
         if not groups:
             return
@@ -138,3 +140,36 @@ class FinalSnapshots:
             # The cleaner may stop too soon. A custom storage may not have flushed at all.
             if previous.index and isinstance(self._storage, DirectoryStorage):
                 await group.log.snapshots.remove(previous)
+
+
+async def serve_storage(
+    storage: MultiRaftStorage, scope: trio.CancelScope, *, task_status: trio.TaskStatus[None]
+) -> None:
+    with scope:
+        await storage.serve(task_status=task_status)
+
+
+@attrs.define
+class StorageNursery:
+    nursery: trio.Nursery
+    final_snapshots: FinalSnapshots | None = None
+
+
+@asynccontextmanager
+async def storage_nursery() -> AsyncIterator[StorageNursery]:
+    """Open the storage's nursery. If the block ends or is cancelled, take the final snapshots."""
+    async with trio.open_nursery() as nursery:
+        outer, is_clean = StorageNursery(nursery), True
+        try:
+            yield outer
+        except BaseException as error:
+            # A task that failed, for example by `KeyboardInterrupt`, may have run half a command.
+            is_clean = without_cancelled(error) is None
+            raise
+        finally:
+            if (final := outer.final_snapshots) is not None:
+                try:
+                    if is_clean and not nursery.cancel_scope.cancel_called:
+                        await final.take()  # noqa: ASYNC102  # it is shielded
+                finally:
+                    final.storage_scope.cancel()

@@ -53,7 +53,7 @@ from ._config import (
     Rights,
     check_clients,
 )
-from ._final_snapshots import FinalSnapshots
+from ._final_snapshots import serve_storage, storage_nursery
 from ._forwards import Forwards
 from ._hosting import Hosting
 from ._join_requests import JoinRequests
@@ -222,7 +222,7 @@ class NodeRuntime:
         warn_of_low_limit(len(self._peers))
         self._providers.start_soon(self._node.scheduler.run)
         self._given.storage.confirm_within(self._node.scheduler)
-        await outer.start(_serve, self._given.storage, self.final_snapshots.storage_scope)
+        await outer.start(serve_storage, self._given.storage, self.final_snapshots.storage_scope)
         await self._promise.allow(self._given.group_config)
         self._providers.start_soon(self._promise.expire)
         self._given.transport.serve_clients(manager.service)
@@ -291,39 +291,6 @@ class NodeRuntime:
         group = self._running.get(group_id)
         if group is not None:
             group.peer_changed(event)
-
-
-async def _serve(
-    storage: MultiRaftStorage, scope: trio.CancelScope, *, task_status: trio.TaskStatus[None]
-) -> None:
-    with scope:
-        await storage.serve(task_status=task_status)
-
-
-@attrs.define
-class _Outer:
-    nursery: trio.Nursery
-    final_snapshots: FinalSnapshots | None = None
-
-
-@asynccontextmanager
-async def _outer_nursery() -> AsyncIterator[_Outer]:
-    """Open the storage's nursery. If the block ends or is cancelled, take the final snapshots."""
-    async with trio.open_nursery() as nursery:
-        outer, is_clean = _Outer(nursery), True
-        try:
-            yield outer
-        except BaseException as error:
-            # A task that failed, for example by `KeyboardInterrupt`, may have run half a command.
-            is_clean = without_cancelled(error) is None
-            raise
-        finally:
-            if (final := outer.final_snapshots) is not None:
-                try:
-                    if is_clean and not nursery.cancel_scope.cancel_called:
-                        await final.take()  # noqa: ASYNC102  # it is shielded
-                finally:
-                    final.storage_scope.cancel()
 
 
 @asynccontextmanager
@@ -441,7 +408,7 @@ async def open_manager(
                 "`directory` of PlacementConfig must name the cluster's first nodes, unless this"
                 " node joins a running cluster with `join`"
             )
-        async with _outer_nursery() as outer, trio.open_nursery() as providers:
+        async with storage_nursery() as outer, trio.open_nursery() as providers:
             given = NodeContext(
                 record=record,
                 storage=storage,

@@ -17,7 +17,7 @@ import trio
 
 from .._errors import ConfigError, NotAllowedError, NotLeaderError, repr_of
 from ..group import QUIET, LocalGroup
-from ..replicated import LIBRARY_PREFIX, is_waiting, open_answer, walk
+from ..replicated import LIBRARY_PREFIX, in_thread_if_long, is_waiting, open_answer
 from ._collections import Change
 from ._history import LEVEL
 from ._values import Values
@@ -206,7 +206,7 @@ class Watch(Generic[V]):
         if answer is None or is_waiting(answer):
             return None
         declared = self._map.declared_errors
-        return await walk(
+        return await in_thread_if_long(
             len(answer), partial(open_answer, answer, declared, "Map.watch", group.id)
         )
 

@@ -19,7 +19,7 @@ from .._types import GroupId
 from ..sessions import LoopGuard
 from ._caller import ObjectGroup
 from ._calls import Calls
-from ._large import walk
+from ._large import in_thread_if_long
 from ._methods import QUERY_STEP, Call, CallCodec, Command, Query
 from ._results import is_unknown, open_answer, version_of
 from ._steps import Step
@@ -165,7 +165,7 @@ async def _run(steps: Sequence[Step[Any]]) -> tuple[Any, ...]:
         is_committed, answers = await transact(calls.caller, _group_of(calls), plan)
         if is_committed:
             size = sum(len(answer) for own in answers for answer in own)
-            return await walk(size, partial(_open_all, parts, answers))
+            return await in_thread_if_long(size, partial(_open_all, parts, answers))
         failed, answer = parts[len(answers) - 1][len(answers[-1]) - 1], answers[-1][-1]
         if not (is_unknown(answer) and await _is_outdated(failed)):
             _raise(failed, answer)

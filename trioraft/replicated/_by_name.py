@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from .._errors import VersionError, WireError, repr_of
 from .._platform import signature_of
-from ._large import walk
+from ._large import in_thread_if_long
 from ._methods import LIBRARY_PREFIX, Body, Call, Query, fields_in_code
 from ._results import encode_result, encode_unknown, is_unknown, open_answer
 from .values import TYPED_LEVEL, is_typed, pack, unpack
@@ -62,7 +62,7 @@ async def call_by_name(
             await calls.caller.check_fields(group, arguments, prepared["fields"], method)
         answer = await calls.caller.submit(group, Call(name, prepared["version"], arguments))
     size = len(answer) if isinstance(answer, bytes) else 0
-    return await walk(size, partial(open_answer, answer, declared, method, group.id))
+    return await in_thread_if_long(size, partial(open_answer, answer, declared, method, group.id))
 
 
 def prepare(machine: Replicated, request: dict[str, Any]) -> bytes:

@@ -28,7 +28,7 @@ def are_large(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
     return False
 
 
-async def walk(size: int, code: Callable[[], T]) -> T:
+async def in_thread_if_long(size: int, code: Callable[[], T]) -> T:
     """Call `code`, which walks `size` encoded bytes, `in_thread` if that may take long."""
     return await in_thread(code) if size > LONG_BYTES else code()
 

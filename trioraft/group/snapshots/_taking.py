@@ -438,7 +438,7 @@ class SnapshotTaker:
 
     async def take_final(self) -> bool:
         """Snapshot a replica that has stopped, and queue the compaction that makes it count. Return
-        whether that succeeded. See `Driver.has_final_snapshot` for the conditions.
+        whether that succeeded. See `Driver.prepare_final_snapshot` for the conditions.
         """
         core, index = self._core, self._applier.applied_index
         if not core.configuration_at(index).voters:
@@ -478,7 +478,7 @@ class SnapshotTaker:
         return size
 
     async def _view_stopped(self) -> Iterable[Any]:
-        read = self._applier.views._view
+        read = self._applier.views.view
         if self._machine.blocking:
             return await run_in_thread(read, patience=FINAL_PATIENCE)
         try:

@@ -18,7 +18,7 @@ from ...replicated import (
     check_step,
     convert_call,
     has_typed,
-    walk,
+    in_thread_if_long,
 )
 from ...replicated.exchange import MessageFailure, resolve
 from ._replica import Replica
@@ -68,7 +68,7 @@ class Checker:
     async def _attempt(
         self, build: Callable[[], Call | MessageFailure], size: int
     ) -> bytes | MessageFailure:
-        call = await walk(size, partial(_or_failure, build))
+        call = await in_thread_if_long(size, partial(_or_failure, build))
         if isinstance(call, MessageFailure):
             return call
         method, calls = self._machine._trioraft_methods.get(call.name), calls_of(self._machine)
@@ -83,7 +83,7 @@ class Checker:
                 )
         except (VersionError, WireError) as error:
             return MessageFailure.of(error)
-        return await walk(size, partial(_or_failure, partial(self._encode, call)))
+        return await in_thread_if_long(size, partial(_or_failure, partial(self._encode, call)))
 
     def _encode(self, call: Call) -> bytes:
         encoded = CallCodec().encode(call)

@@ -16,7 +16,7 @@ from ..._errors import (
 )
 from ..._types import DIRECTORY, GroupId
 from ...group import driver_of
-from ...replicated import Replicated, encode_library_error, walk
+from ...replicated import Replicated, encode_library_error, in_thread_if_long
 from ...replicated.exchange import MessageFailure, check_exchange, size_of
 from ...sessions import Waiter
 from ...wire import decode_value, encode_value
@@ -39,7 +39,9 @@ async def deliver(
     """
     match channel:
         case [int(source), str(birth), str(key), [int(), int()] as previous] if source >= 0:
-            rows = await walk(_size_of_batch(messages), partial(_read_messages, messages))
+            rows = await in_thread_if_long(
+                _size_of_batch(messages), partial(_read_messages, messages)
+            )
         case _:
             raise WireError("a channel must be [source, birth, key, position]")
     group = parts.replicas.get(group_id)
