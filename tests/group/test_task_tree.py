@@ -16,9 +16,9 @@ class BlockingJournal(Journal):
 
 
 def groups_nursery(node: SimNode) -> trio.Nursery:
-    """The inner of the two nurseries that `open_manager` opens."""
+    """The innermost of the three nurseries that `open_manager` opens."""
     assert node.task is not None
-    return node.task.child_nurseries[1]
+    return node.task.child_nurseries[2]
 
 
 def group_tasks(node: SimNode) -> list[str]:

@@ -577,6 +577,22 @@ class Applier:
             tell, what = self._done.pop(0)
             tell(*what)
 
+    def finish_stopped(self) -> bool:
+        """Count a batch that ended after `close` as applied. Return whether the state is that of
+        `applied_index`, with no command half done.
+        """
+        if not self.is_idle:
+            scope, walk = self._thread_scope, self.walk
+            is_walking = walk is not None and walk.entry is None and walk.resume is None
+            if (
+                not (self._machine.blocking or is_walking)
+                or scope is None
+                or scope.cancelled_caught
+            ):
+                return False
+            self._deliver_results()
+        return self._failure is None
+
     def _fail(self, error: Exception) -> None:
         self._failure = error
 

@@ -731,7 +731,7 @@ class Driver:
 
     def prepare_final_snapshot(self) -> bool:
         """Whether this stopped replica has commands to replay, and a state that is safe to keep
-        instead. Its tasks must have exited.
+        instead. Its tasks must have exited. Completes the replay record.
         """
         applier, check, agreement = self.applier, self.state_check, self._agreement
         if self.failure is not None or applier.halted is not None or applier.is_restoring:
@@ -741,14 +741,8 @@ class Driver:
             return False
         if check is not None and (check.changed_by or check.changed_near):
             return False
-        if not applier.is_idle:
-            scope, walk = applier._thread_scope, applier.walk
-            is_walking = walk is not None and walk.entry is None and walk.resume is None
-            if not (self.machine.blocking or is_walking) or scope is None or scope.cancelled_caught:
-                return False  # a command may be half done
-            applier._deliver_results()  # of the batch that ended after `close`
         snapshot = self.core.snapshot.index
-        if applier._failure is not None or applier.applied_index <= snapshot:
+        if not applier.finish_stopped() or applier.applied_index <= snapshot:
             return False
         if self._replay is None:
             return self.taker.has_new_payloads

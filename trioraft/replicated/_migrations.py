@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from .._errors import WireError, explain
 from .._machine import StateMachine
-from ..wire import decode_value, encode_value
+from ..wire import encode_value
 from ._fields import record_fields
 from ._methods import UPGRADE, Body, Command, check_version
 from ._state import library_attributes, read_attributes, to_records, write_attributes
 from ._strict import STRICT_BODY
-from ._walks import on_loop
+from ._walks import keep_saved, on_loop
 from .values import EXACT_LEVEL, IMMUTABLE, SortedDict, freeze_attributes
 
 if TYPE_CHECKING:
@@ -197,9 +197,7 @@ def _keep_state(machine: Replicated) -> Callable[[], None]:
     if calls.journal is not None:
         return partial(calls.journal.end, is_kept=False)
     if not machine._trioraft_saves_attributes():
-        view = on_loop(machine, machine.save, f"{type(machine).__name__}.save")
-        records = [encode_value(record) for record in view]
-        return lambda: machine.load(map(decode_value, records))
+        return keep_saved(machine)
     attributes = read_attributes(machine)
     copies: dict[int, Any] = {}
 

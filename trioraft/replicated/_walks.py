@@ -11,7 +11,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from itertools import chain, islice
+from itertools import islice
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -19,6 +19,7 @@ import outcome
 import trio
 
 from ..group import LONG_BYTES, is_large
+from ..wire import decode_value, encode_value
 from ._state import library_attributes, read_attributes
 from ._strict import STRICT_CALL
 from .values import SortedDict
@@ -74,7 +75,7 @@ class Walker:
 
     def survey(self) -> Iterator[bool] | None:
         machine = self._machine
-        has_built_in_bodies = hasattr(machine, "_trioraft_counted")
+        has_built_in_bodies = bool(library_attributes(type(machine)))
         return _survey(machine) if has_built_in_bodies or _may_leave_loop(machine) else None
 
     def run_in_thread(self, code: Callable[[], T], report: Callable[[str, float], None]) -> T:
@@ -128,6 +129,13 @@ def on_loop(machine: Replicated, code: Callable[[], T], name: str) -> T:
     return code() if loop is None else loop.call(code, name)
 
 
+def keep_saved(machine: Replicated) -> Callable[[], None]:
+    """Encode what a custom `save` returns, and return a function that loads it again."""
+    view = on_loop(machine, machine.save, f"{type(machine).__name__}.save")
+    records = [encode_value(record) for record in view]
+    return lambda: machine.load(map(decode_value, records))
+
+
 def _is_built_in(machine: Replicated) -> bool:
     return type(machine).__module__.startswith(_THREAD_SAFE)
 
@@ -157,7 +165,7 @@ def _survey(machine: Replicated) -> Iterator[bool]:
         values: Iterator[Any]
         # Commands run between the steps. They may make it miss a value, but not fail.
         if isinstance(attribute, SortedDict):
-            values = chain.from_iterable(leaf.values for leaf in attribute._leaves)
+            values = attribute._stored_values()
         else:
             values = iter([*dict.values(attribute)] if isinstance(attribute, dict) else [attribute])
         while batch := [*islice(values, _BATCH)]:

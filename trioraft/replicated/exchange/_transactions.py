@@ -26,7 +26,7 @@ from .._checking import BYTES_MAX
 from .._methods import QUERY_STEP, CallCodec
 from .._results import encode_library_error, is_result, is_success
 from .._state import library_attributes, read_attributes, write_attributes
-from .._walks import on_loop
+from .._walks import keep_saved, on_loop
 from ..values import EXACT_LEVEL, Copier, SortedDict, freeze_attributes
 from ._channels import LIBRARY, LIBRARY_MESSAGES_MAX, key_of
 
@@ -367,6 +367,4 @@ def _save(machine: Replicated) -> Callable[[], None]:
         kind, attributes = type(machine), read_attributes(machine)
         frozen = freeze_attributes(attributes, kind.__name__, copier, library_attributes(kind))
         return partial(write_attributes, machine, frozen)
-    view = on_loop(machine, machine.save, f"{type(machine).__name__}.save")
-    records = [encode_value(record) for record in view]
-    return lambda: machine.load(map(decode_value, records))
+    return keep_saved(machine)
