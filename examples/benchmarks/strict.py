@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 import statistics
 import time
-from collections.abc import Callable
+from collections.abc import Callable, MutableMapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -30,7 +30,7 @@ class Account:
 
 
 class Bank(trioraft.Replicated):
-    accounts: dict[int, Account] | SortedDict[int, Account]
+    accounts: MutableMapping[int, Account]
 
     def __init__(self) -> None:
         self.accounts = {}

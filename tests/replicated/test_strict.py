@@ -6,6 +6,8 @@ import dataclasses
 import json
 from collections import defaultdict
 from dataclasses import dataclass, field
+from decimal import Decimal
+from uuid import UUID
 
 import attrs
 import pydantic
@@ -150,6 +152,12 @@ def test_slots_class_defaults_and_properties_are_journaled():
         (lambda self: self.rows.append(self.rows), "'rows'.* twice"),
         (lambda self: self.accounts.update(c=defaultdict(int)), "'accounts'.*defaultdict"),
         (lambda self: self.accounts.update({object(): 1}), "'accounts'.*object"),
+        (lambda self: setattr(self.tree["a"], "balance", 2**70), "'tree'.*64 bits"),
+        (lambda self: setattr(self, "total", 2**70), "'total'.*64 bits"),
+        (lambda self: setattr(self, "total", Decimal(1)), "annotate 'total'"),
+        (lambda self: self.rows[0].notes.append({1}), "'rows'.*set"),
+        (lambda self: self.accounts["a"].notes.append("\ud800"), "'accounts'.*surrogate"),
+        (lambda self: setattr(self, "moved", vars(self).pop("accounts")), "annotate 'moved'"),
     ],
 )
 def test_a_value_that_cannot_be_stored_fails_its_command(function, facts):
@@ -365,6 +373,24 @@ async def test_an_upgrade_names_a_value_that_could_not_be_undone():
     with pytest.raises(CommandFailedError, match=r"'rows'.*defaultdict"):
         await machine.upgrade()
     assert not calls_of(machine).is_strict
+
+
+@pytest.mark.parametrize("is_converted", [True, False])
+async def test_an_upgrade_names_keys_that_calls_could_no_longer_reach(is_converted):
+    class Orders(Replicated, strict=True):
+        by_id: dict[UUID, int]
+
+        def __init__(self):
+            self.by_id = {UUID(int=1) if is_converted else str(UUID(int=1)): 1}
+
+    machine = Orders()
+    OneLog(machine)
+    if is_converted:
+        await machine.upgrade()
+    else:
+        with pytest.raises(CommandFailedError, match=r"'by_id'.* UUID.*migration"):
+            await machine.upgrade()
+    assert calls_of(machine).is_strict == is_converted
 
 
 async def test_snapshots_store_whether_a_group_is_new_or_strict():

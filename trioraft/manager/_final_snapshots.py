@@ -37,7 +37,7 @@ class FinalSnapshots:
     def __init__(self, given: NodeContext) -> None:
         self._storage, self._config = given.storage, given.config
         self._groups: dict[GroupId, Driver] = {}
-        self._is_enabled = True
+        self._is_enabled, self._failures = True, 0
         self.storage_scope: Final = trio.CancelScope()
         """The storage runs in it. Once there is a group to snapshot, it outlives a cancellation."""
 
@@ -119,9 +119,9 @@ class FinalSnapshots:
             _log.info("groups snapshotted so that they replay nothing: %d", len(done))
         else:
             _log.warning(
-                "took snapshots of %d of %d groups within shutdown_timeout (%g s): the others"
-                " replay their commands at the next start",
-                *(len(done), len(groups), seconds),
+                "took snapshots of %d of %d groups within shutdown_timeout (%g s), and %d failed:"
+                " the others replay their commands at the next start",
+                *(len(done), len(groups), seconds, self._failures),
             )
 
     async def _write(
@@ -131,6 +131,8 @@ class FinalSnapshots:
             previous = group.core.snapshot
             if await group.taker.take_final():
                 flushes.start_soon(self._flush, group, previous, done)
+            else:
+                self._failures += 1
 
     async def _flush(self, group: Driver, previous: EntryId, done: list[Driver]) -> None:
         with suppress(StorageError):

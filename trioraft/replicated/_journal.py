@@ -5,8 +5,8 @@ top-level `dict` or `SortedDict` does the same for each of its values (`_journal
 
 - To undo a command, the journal puts the originals back.
 - A shallow copy of the state is a point-in-time view.
-- When a body returns, what it has touched is *settled*: checked, and copied once more. No value is
-  then in the state twice, and nothing outside the state refers to it.
+- When a body returns, what it has touched is *settled*: checked, and copied once more. So a
+  snapshot can hold it, no value is in the state twice, and nothing outside the state refers to it.
 
 Uses of attributes are seen by a ``__getattribute__`` that is added to the class when its first
 group becomes strict, so that other classes pay nothing.
@@ -20,9 +20,11 @@ from contextlib import contextmanager
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Final
 
+from .._errors import WireError
+from ..wire import encode_value
 from ._journaled import SEPARATING, Changes, has_constant_keys
-from ._state import read_attributes, write_attributes
-from .values import IMMUTABLE, Copier, SortedDict, StateDict
+from ._state import pack_attributes, read_attributes, write_attributes
+from .values import IMMUTABLE, Copier, SortedDict, StateDict, attribute_converter
 
 if TYPE_CHECKING:
     from ._methods import Body
@@ -109,8 +111,8 @@ class Journal:
             if self._before is not None and self._before.get(name) is original:
                 self._before[name] = value  # or each failed command would convert it again
         if type(value) is StateDict or type(value) is SortedDict:
-            changes = self._changes.get(id(value)) or Changes(value, where)
-            self._changes[id(value)] = changes
+            changes = self._changes.get(id(value)) or Changes(value)
+            self._changes[id(value)], changes.name, changes.where = changes, name, where
             self._open.append(changes)
             changes.open()
         else:
@@ -156,16 +158,22 @@ class Journal:
             return
         unused = self._stored
         self._stop()
-        copier = Copier(is_exact=True, rejects_aliases=True)
+        copier, kind = Copier(is_exact=True, rejects_aliases=True), type(self._machine)
+        settled = {}
         for name, value in read_attributes(self._machine).items():
-            if type(value) in IMMUTABLE or unused.get(name) is value:
+            if unused.get(name) is value or value is None:
                 continue
             changes, where = self._changes.get(id(value)), self._where(name)
             if changes is not None and changes.backup is None:
                 copier.visit(value, where)
-                changes.settle(copier, where)
+                touched = changes.settle(copier, where)
+                if name != changes.name and _annotations_differ(kind, name, changes.name):
+                    touched = value
             else:
-                self._put(name, copier.copy(value, where))
+                self._put(name, touched := copier.copy(value, where))
+            settled[name] = touched
+        for name, touched in settled.items():
+            check_storable(kind, name, touched)
 
     def end(self, *, is_kept: bool) -> None:
         """Keep or undo all changes to attributes since `begin`. Without any, do nothing."""
@@ -185,6 +193,19 @@ class Journal:
         effects, self.on_keep = self.on_keep, []
         for effect in effects if is_kept else ():
             effect()
+
+
+def _annotations_differ(kind: type, name: str, other: str) -> bool:
+    return attribute_converter(kind, name) is not attribute_converter(kind, other)
+
+
+def check_storable(kind: type, name: str, value: Any) -> None:
+    """Raise `WireError` unless a snapshot can hold an attribute's value, or these of its items."""
+    packed = pack_attributes({name: value}, kind)[name]
+    try:
+        encode_value(packed)
+    except WireError as error:
+        raise WireError(f"attribute {name!r} of {kind.__name__}: {error}") from None
 
 
 def view_of(attributes: dict[str, Any]) -> dict[str, Any]:

@@ -43,17 +43,20 @@ class Changes:
             "mark",
             "old",
             "original",
+            "name",
             "resizes",
         ),
         *("thread", "where"),
     )
 
-    def __init__(self, container: Any, where: str) -> None:
-        self.container, self.kind, self.where = container, type(container), where
+    def __init__(self, container: Any) -> None:
+        self.container, self.kind = container, type(container)
+        self.name = self.where = ""
+        """The attribute through which it was last opened, and its description for errors."""
         self.thread = 0
         self.old: dict[Any, Any] = {}
         """The original value of each key that was written, or `_ABSENT`."""
-        self.fresh: dict[Any, None] = {}
+        self.fresh: dict[Any, Any] = {}
         """The keys whose values belong to the running command."""
         self.resizes = 0
         """How many keys were added or removed."""
@@ -79,15 +82,16 @@ class Changes:
         self.container.__class__ = self.kind
         self.container._changes = None
 
-    def settle(self, copier: Copier, where: str) -> None:
-        """Replace the values that the command had by checked copies. Call it after `close`."""
-        container = self.container
-        for key in self.fresh:
-            if type(key) not in IMMUTABLE:
-                copier.copy(key, where)  # rejects an unsupported one
-            if type(value := container[key]) not in IMMUTABLE:
-                container[key] = copier.copy(value, where, STORED_DEPTH_MAX - 1)
-        self.fresh.clear()
+    def settle(self, copier: Copier, where: str) -> dict[Any, Any]:
+        """Replace the values that the command had by copies, and return those items. Call it after
+        `close`.
+        """
+        container, items, self.fresh = self.container, self.fresh, {}
+        for key in items:
+            items[key] = value = container[key]
+            if type(value) not in IMMUTABLE:
+                items[key] = container[key] = copier.copy(value, where, STORED_DEPTH_MAX - 1)
+        return items
 
     def keep(self) -> None:
         history = getattr(self.container, "_history", None)

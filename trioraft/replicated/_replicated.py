@@ -497,7 +497,8 @@ class Replicated(StateMachine):
         if calls.lacks_strictness and not calls.is_new:
             warnings.append(
                 f"{type(self).__name__} is strict, but the group is not, so a command that raises"
-                " keeps its changes: call upgrade(), or run `trioraft upgrade`"
+                " keeps its changes: once all nodes run this code, call upgrade() or run"
+                " `trioraft upgrade`"
             )
         return tuple(warnings)
 

@@ -10,12 +10,12 @@ from __future__ import annotations
 import inspect
 from typing import TYPE_CHECKING, Any, Final
 
-from .._errors import VersionError, repr_of
+from .._errors import VersionError, WireError, repr_of
 from .._machine import StateMachine
-from ._journal import Journal
+from ._journal import Journal, check_storable
 from ._methods import UPGRADE, Body, Call
 from ._state import read_attributes, write_attributes
-from .values import Copier, freeze_attributes
+from .values import UNCHANGING, Copier, SortedDict, attribute_converter, freeze_attributes, place_of
 
 if TYPE_CHECKING:
     from ._replicated import Replicated
@@ -106,13 +106,34 @@ def _become_strict(machine: Replicated, strict: Any) -> int:
     """Apply `STRICT_CALL`, and return the version in use.
 
     Raises:
-        WireError: the state has a value that could not be undone. Nothing was changed.
+        WireError: the state has a value that a strict group cannot hold. Nothing was changed.
     """
     if not machine._trioraft.is_strict:
-        copier, owner = Copier.for_view(is_exact=True), type(machine).__name__
-        write_attributes(machine, freeze_attributes(read_attributes(machine), owner, copier))
+        copier, kind = Copier.for_view(is_exact=True), type(machine)
+        attributes = freeze_attributes(read_attributes(machine), kind.__name__, copier)
+        for name, value in attributes.items():
+            check_storable(kind, name, value)
+            _check_keys(kind, name, value)
+        write_attributes(machine, attributes)
         begin_journal(machine)
     return machine._trioraft.version
+
+
+def _check_keys(kind: type, name: str, value: Any) -> None:
+    """Reject text that stands for a `UUID` or the like among the keys or members of an attribute.
+    Arguments are converted from now on, so no call could name it any more.
+    """
+    if not isinstance(value, dict | SortedDict | set | frozenset):
+        return
+    whole = place_of(attribute_converter(kind, name))
+    place = whole.item(0) if isinstance(value, set | frozenset) else whole.key
+    is_typed = place.leaves and len(place.leaves) == len(place.members)
+    if is_typed and not UNCHANGING.isdisjoint(map(type, value)):
+        expected = " | ".join(leaf.name for leaf in place.leaves)
+        raise WireError(
+            f"attribute {name!r} of {kind.__name__} has keys that are not of the type {expected},"
+            " so calls could not reach them in a strict group: convert them in a migration first"
+        )
 
 
 STRICT_BODY: Final = Body(_become_strict)
