@@ -36,6 +36,7 @@ Modules:
 - `_classes`: the checks that run when a subclass is defined.
 - `_checking`: the checks of a client's call before it is proposed.
 - `_converting`: a node's conversion of the arguments for a strict group.
+- `_constraints`: checks the constraints in the annotation of a parameter.
 - `_bytecode`: finds out what the methods of a class may do.
 - `_methods`: `@command` and `@query`.
 - `_caller`: the path from a call to the group, and back.

@@ -37,6 +37,7 @@ from .._errors import (
 from .._platform import signature_of
 from ..group import ReadLevel
 from ..wire import decode_value, encode_value
+from ._constraints import constraints_of
 from ._fields import FieldTable, fields_of
 from ._results import (
     copy_result,
@@ -51,6 +52,7 @@ from .values import (
     TYPED_LEVEL,
     UNCHANGING,
     Annotations,
+    Converter,
     MismatchError,
     check_depth,
     check_type,
@@ -86,6 +88,7 @@ class Body:
     __slots__ = (
         *("_defaults", "_is_plain", "_signature", "_tails", "_where", "annotations", "checks"),
         *("_conforming", "function", "is_built_in", "name", "names", "version"),
+        *("_constraints", "_exact"),
     )
 
     def __init__(self, function: Callable[..., Any], version: int = 1) -> None:
@@ -113,6 +116,9 @@ class Body:
         self.annotations: Final = Annotations(function)
         self._conforming: dict[str, frozenset[type]] = {}
         """The `conforming_types` of the parameters whose annotations have been read."""
+        self._constraints: dict[str, Converter | None] = {}
+        self._exact: dict[str, frozenset[type]] = {}
+        """Like `_conforming`, for the parameters that are known to have no constraints."""
         self.checks: dict[str, Callable[[Any], None]] = {}
         """Validators for packed arguments, by parameter. They run before the call is proposed."""
         parameters = [*self._signature.parameters.values()]
@@ -160,7 +166,7 @@ class Body:
         packed = {}
         for number, name in enumerate(self.names):
             value = values[number]
-            if converts and type(value) not in self._conforming.get(name, ()):
+            if converts and type(value) not in self._exact.get(name, ()):
                 value = self.convert(name, value)
             try:
                 packed[name] = value if type(value) in _AS_IS else pack(value, self._where[name])
@@ -205,8 +211,34 @@ class Body:
         """Return an argument as the type of its annotation. Its plain form is converted.
 
         Raises:
-            WireError: it is neither, or a validator rejects it.
+            WireError: it is neither, or a validator or a constraint rejects it.
         """
+        value = self._conform(name, value)
+        self.check_constraints(name, value)
+        return value
+
+    def check_constraints(self, name: str, value: Any) -> None:
+        """Raise `WireError` if a converted argument violates a constraint in its annotation."""
+        if (constraints := self._constraints_of(name)) is None:
+            return
+        try:
+            check_type(value, constraints, f"{self.name}(): {name}")
+        except WireError as error:
+            if not self._is_default(name, value):
+                raise WireError(f"{error}. Nothing is in the log") from None
+
+    def _constraints_of(self, name: str) -> Converter | None:
+        if name not in self._constraints:
+            found = (
+                None if self.is_built_in else constraints_of(self.function, self.annotations, name)
+            )
+            if found is None:
+                self._conforms(name, None)  # reads the annotation
+                self._exact[name] = self._conforming[name]
+            self._constraints[name] = found
+        return self._constraints[name]
+
+    def _conform(self, name: str, value: Any) -> Any:
         if self._conforms(name, value):
             return value
         converter = self.annotations.converter(name)
@@ -230,13 +262,18 @@ class Body:
         """
         changed = {}
         for name, packed in arguments.items():
-            if self._conforms(name, packed) and not is_typed(packed):
+            is_free = self._constraints_of(name) is None
+            if is_free and self._conforms(name, packed) and not is_typed(packed):
                 continue
             value = self._unpack_foreign(name, packed, "argument")
             if is_finished(packed):
                 # Packing it again could drop derived attributes that only newer code knows.
-                with suppress(WireError):
+                try:
                     check_type(value, self.annotations.converter(name), name)
+                except WireError:
+                    pass
+                else:
+                    self.check_constraints(name, value)
                     continue
             again = self.pack_one(name, self.convert(name, value), level)
             if encode_value(again) != encode_value(packed):  # NB: `==` does not tell 1 from 1.0
@@ -246,7 +283,7 @@ class Body:
     def is_exact(self, arguments: dict[str, Any]) -> bool:
         """Whether packed arguments are known to match their annotations, by their classes alone."""
         for name, packed in arguments.items():
-            if type(packed) is list or type(packed) not in self._conforming.get(name, ()):
+            if type(packed) is list or type(packed) not in self._exact.get(name, ()):
                 return False
         return True
 

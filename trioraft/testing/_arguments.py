@@ -40,6 +40,8 @@ def pack_argument(
 ) -> Any:
     """Pack the value of one parameter, or raise `WireError`."""
     value = _encode(kind, method, name, value)
+    if kind._trioraft_is_strict:
+        body.check_constraints(name, value)
     try:
         return pack(value, name)
     except WireError as error:

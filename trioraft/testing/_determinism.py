@@ -40,7 +40,7 @@ from ..replicated.values._conversion._scalars import Choice
 from ..replicated.values._typed import is_typed
 from ..wire import decode_value, encode_value
 from ._arguments import converter_of, pack_argument, pack_arguments, show_arguments
-from ._examples import NoExampleError, draw
+from ._examples import ATTEMPTS, NoExampleError, draw
 from ._post import MESSAGES, TIMERS, show_part
 from ._tracebacks import show_own_frames
 from ._violation import PropertyViolation
@@ -474,9 +474,14 @@ def _draw_arguments(
 ) -> dict[str, Any]:
     arguments = {}
     for name in body.names:
+        converter = converter_of(kind, method, body, name)
         try:
-            value = draw(converter_of(kind, method, body, name), rng)
-            arguments[name] = pack_argument(kind, method, body, name, value)
+            for _ in range(ATTEMPTS - 1):
+                with contextlib.suppress(WireError):
+                    arguments[name] = pack_argument(kind, method, body, name, draw(converter, rng))
+                    break
+            else:
+                arguments[name] = pack_argument(kind, method, body, name, draw(converter, rng))
         except (NoExampleError, WireError) as error:
             raise ConfigError(
                 f"cannot generate a value for argument {name!r} of {body.name}(): {error}. To"

@@ -15,6 +15,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from .._errors import explain
+from ..replicated.values import check_type
 from ..replicated.values._conversion import Converter, Record, Unsupported
 from ..replicated.values._conversion._containers import Entries, FixedTuple, Items, SortedEntries
 from ..replicated.values._conversion._converter import Anything
@@ -58,8 +59,8 @@ _ADDRESSES: Final = {
     )
 }
 
-_ATTEMPTS: Final = 100
-"""How often a value is generated again if a validator or a hook rejects it."""
+ATTEMPTS: Final = 100
+"""How often a value is generated again if a validator, a constraint or a hook rejects it."""
 
 _LEAF_DEPTH: Final = 4
 """From this depth on, collections are empty and optionals are None, which ends recursive types."""
@@ -139,10 +140,10 @@ def _draw_record(converter: Record, rng: random.Random, depth: int) -> Any:
 def _accepted(converter: Converter, make: Callable[[], Any]) -> Any:
     """Return the first value from `make` that the type's validators and hooks accept."""
     reason = ""
-    for _ in range(_ATTEMPTS):
+    for _ in range(ATTEMPTS):
         try:
             value = make()
-            converter.to_plain(value, converter.name)
+            check_type(value, converter, converter.name)
         except NoExampleError:
             raise
         except Exception as error:  # noqa: BLE001  # a validator may raise anything
