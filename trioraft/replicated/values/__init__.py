@@ -30,7 +30,11 @@ from ._columns import (
     header as header,
     unpack_items as unpack_items,
 )
-from ._conforming import conform as conform, conforming_types as conforming_types
+from ._conforming import (
+    check_type as check_type,
+    conform as conform,
+    conforming_types as conforming_types,
+)
 from ._conversion import (
     ANYTHING as ANYTHING,
     Choice as Choice,
@@ -43,7 +47,6 @@ from ._conversion import (
     without_numpy as without_numpy,
 )
 from ._finished import (
-    check_type as check_type,
     pack_finished as pack_finished,
     unpack_finished as unpack_finished,
 )

@@ -52,6 +52,18 @@ def conform(value: Any, converter: Converter, path: str) -> Any:
         raise misfit.at(path) from misfit.__cause__
 
 
+def check_type(value: Any, converter: Converter, path: str) -> None:
+    """Check that a value is of its annotated type. Runs no constructor or validator.
+
+    Raises:
+        WireError: it is not. The message starts with the path of the part that is wrong.
+    """
+    try:
+        converter.encode(value, 0, _walk())
+    except MisfitError as misfit:
+        raise misfit.at(path) from misfit.__cause__
+
+
 def conforming_types(converter: Converter) -> frozenset[type]:
     """Return built-in types whose values all conform as they are, for a fast path."""
     found = set[type]()

@@ -36,26 +36,11 @@ from ._conversion import (
     Union,
     converter_for,
 )
-from ._conversion._converter import ITEMS_MAX, Walk
 from ._limits import DEPTH_MAX
 from ._typed import Packer, UnknownError, Unpacker, detail_converter
 
 _INFERRED: Final = "$inferred"
 _STANDARD: Final = (Decimal, UUID, date, datetime, time, timedelta)
-
-
-def check_type(value: Any, converter: Converter, path: str) -> None:
-    """Check that a value is of its annotated type. Runs no constructor or validator.
-
-    Raises:
-        WireError: it is not. The message starts with the path of the part that is wrong.
-    """
-    walk = Walk(DEPTH_MAX, ITEMS_MAX)
-    walk.is_verifying = True  # so no record is constructed for comparison
-    try:
-        converter.encode(value, 0, walk)
-    except MisfitError as misfit:
-        raise misfit.at(path) from misfit.__cause__
 
 
 def pack_finished(value: Any, converter: Converter, path: str, depth_max: int) -> Any:
@@ -70,6 +55,26 @@ def pack_finished(value: Any, converter: Converter, path: str, depth_max: int) -
 def unpack_finished(packed: Any, converter: Converter, path: str) -> Any:
     """Reverse `pack_finished`. The errors are those of `unpack_typed`."""
     return _FinishedUnpacker("state").unpack_at(packed, place_of(converter), path)
+
+
+def pack_derived(record: Instance, value: Any) -> dict[str, Any]:
+    """Pack the attributes of a record that are not fields. Raises `MisfitError`."""
+    packer, packed = _FinishedPacker(DEPTH_MAX), dict[str, Any]()
+    for name, item in record.other_attributes(value).items():
+        packer._add_detail(packed, record, name, item, 0)
+    return packed
+
+
+def unpack_derived(record: Instance, packed: dict[str, Any]) -> dict[str, Any]:
+    """Reverse `pack_derived`. Raises `MisfitError`."""
+    unpacker, details = _FinishedUnpacker("state"), dict[str, Any]()
+    for name, item in packed.items():
+        try:
+            unpacker._add_detail(details, record, name, item)
+        except MisfitError as misfit:
+            misfit.steps.append(f".{name}")
+            raise
+    return details
 
 
 class _FinishedPacker(Packer):

@@ -15,7 +15,7 @@ from ._conversion import Instance, Model, Struct
 from ._conversion._pydantic import UNSET
 from ._conversion._records import MISSING, Attrs, is_same
 
-_EXTRA: Final = "$extra"
+EXTRA: Final = "$extra"
 _BUILT_IN: Final = ("builtins", "collections", "_collections")
 _CACHED_HASH: Final = "_attrs_cached_hash"
 
@@ -40,7 +40,7 @@ def read_details(record: Instance, value: Any, *, is_argument: bool = False) -> 
         if unset := [name for name in record.fields if name not in value.model_fields_set]:
             details[UNSET] = unset
         if value.__pydantic_extra__:
-            details[_EXTRA] = value.__pydantic_extra__
+            details[EXTRA] = value.__pydantic_extra__
     return details
 
 
@@ -54,7 +54,7 @@ def construct(record: Instance, fields: dict[str, Any], details: dict[str, Any])
     """Make a record with its constructor. Raises whatever its validators raise."""
     if not isinstance(record, Model):
         return record.construct(fields)
-    value = record.construct(fields | details.get(_EXTRA, {}))
+    value = record.construct(fields | details.get(EXTRA, {}))
     value.model_fields_set.difference_update(details.get(UNSET, ()))
     return value
 
@@ -134,7 +134,7 @@ def _inert_subclass(kind: Any) -> Any:
 def _model_attributes(
     record: Model, fields: dict[str, Any], details: dict[str, Any]
 ) -> dict[str, Any]:
-    kind, extra = record.kind, details.get(_EXTRA, {})
+    kind, extra = record.kind, details.get(EXTRA, {})
     private = {
         name: details[name] if name in details else (info.default_factory or info.get_default)()
         for name, info in kind.__private_attributes__.items()

@@ -21,12 +21,12 @@ from ._conversion import ANYTHING, Converter, Instance, MisfitError, Model
 from ._conversion._converter import ITEMS_MAX, Walk
 from ._conversion._pydantic import UNSET
 from ._conversion._records import DEFAULTS, MISSING, TAG
-from ._finished import _FinishedPacker, _FinishedUnpacker
-from ._instances import _EXTRA, note_missing, rebuild
+from ._finished import pack_derived, unpack_derived
+from ._instances import EXTRA, note_missing, rebuild
 from ._limits import DEPTH_MAX, LIBRARY_LEVEL, STORED_DEPTH_MAX
 from ._values import SortedDict
 
-FINISHED: Final = "$finished"
+_CHECKSUM: Final = "$finished"
 DERIVED: Final = "$derived"
 
 
@@ -95,7 +95,7 @@ class _Finishing(Walk):
         if not record.has_validators:
             return False
         try:
-            derived = _pack_derived(record, value)
+            derived = pack_derived(record, value)
         except MisfitError:  # such as a compiled pattern, which only the constructor can make
             return False
         record.mark_defaults(plain, depth, self)
@@ -103,7 +103,7 @@ class _Finishing(Walk):
         marks = plain.setdefault(DEFAULTS, {})
         if derived:
             marks[DERIVED] = ANYTHING.encode(derived, depth + 2, self)
-        marks[FINISHED] = _checksum(plain)
+        marks[_CHECKSUM] = _checksum(plain)
         return True
 
     def restore(self, record: Instance, plain: Any, depth: int) -> Any:
@@ -113,7 +113,7 @@ class _Finishing(Walk):
         details: dict[str, Any] = {}
         if isinstance(record, Model):
             given, unset, extra = record.split(given, depth, self)
-            details = {UNSET: unset, _EXTRA: extra}
+            details = {UNSET: unset, EXTRA: extra}
         was_covered, self._is_covered = self._is_covered, True
         try:
             fields = record.convert_fields(given, depth, self, encode=False)
@@ -129,15 +129,15 @@ class _Finishing(Walk):
         if DERIVED not in plain[DEFAULTS]:
             return {}
         try:
-            return _unpack_derived(record, plain[DEFAULTS][DERIVED])
+            return unpack_derived(record, plain[DEFAULTS][DERIVED])
         except (AttributeError, TypeError, ValueError, WireError) as error:
             raise MisfitError(f'"{DERIVED}" is malformed: {explain(error)}') from None
 
     def _is_finished(self, plain: dict[Any, Any]) -> bool:
         marks = plain.get(DEFAULTS)
-        if type(marks) is not dict or FINISHED not in marks:
+        if type(marks) is not dict or _CHECKSUM not in marks:
             return False
-        return self._is_covered or marks[FINISHED] == _checksum(plain)
+        return self._is_covered or marks[_CHECKSUM] == _checksum(plain)
 
 
 class _Trusting(_Finishing):
@@ -150,31 +150,11 @@ class _Trusting(_Finishing):
         return {}
 
 
-def _pack_derived(record: Instance, value: Any) -> dict[str, Any]:
-    """Pack the attributes of a record that are not fields. Raises `MisfitError`."""
-    packer, packed = _FinishedPacker(DEPTH_MAX), dict[str, Any]()
-    for name, item in record.other_attributes(value).items():
-        packer._add_detail(packed, record, name, item, 0)
-    return packed
-
-
-def _unpack_derived(record: Instance, packed: dict[str, Any]) -> dict[str, Any]:
-    """Reverse `_pack_derived`. Raises `MisfitError`."""
-    unpacker, details = _FinishedUnpacker("state"), dict[str, Any]()
-    for name, item in packed.items():
-        try:
-            unpacker._add_detail(details, record, name, item)
-        except MisfitError as misfit:
-            misfit.steps.append(f".{name}")
-            raise
-    return details
-
-
 def _checksum(plain: dict[Any, Any]) -> str:
     """NB: stored values have this checksum, so it must never change."""
     # A union adds its tag afterwards.
     content = {name: item for name, item in plain.items() if name != TAG}
-    content[DEFAULTS] = {name: item for name, item in plain[DEFAULTS].items() if name != FINISHED}
+    content[DEFAULTS] = {name: item for name, item in plain[DEFAULTS].items() if name != _CHECKSUM}
     return blake2b(_canonical(content).encode(), digest_size=8).hexdigest()
 
 
