@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from .releases import ROOT, run
@@ -26,3 +28,14 @@ def test_addresses_of_a_registered_conversion_open_with_and_without_it(release, 
 
 def test_below_level_5_results_timers_and_messages_are_as_they_were(release):
     assert run(ROOT, "finished", "level4") == run(release("d51722c2"), "finished", "level4")
+
+
+def test_both_releases_read_the_root_models_of_both(release):
+    old = release("d51722c2")
+    before = run(old, "finished", "roots", "4")
+    during, after = (run(ROOT, "finished", "roots", level) for level in "45")
+    assert during["snapshot"] == before["snapshot"] != after.pop("snapshot")
+    assert before["digest"] == during["digest"] == after["digest"]
+    assert before["result"] == during["result"] == after["result"]
+    assert run(ROOT, "finished", "open", json.dumps(before)) == [[1, 1000, 7]] * 3
+    assert run(old, "finished", "open", json.dumps(after)) == [[1, 1000, 7]] * 2

@@ -53,10 +53,10 @@ from .values import (
     is_scalar,
     pack,
     pack_numbers,
-    pack_typed,
+    pack_result,
     to_plain_form,
     unpack,
-    unpack_typed,
+    unpack_result,
     with_advice,
 )
 
@@ -156,7 +156,7 @@ def _pack_result(
             return [_Kind.RESULT, numbers]
         if converter is ANYTHING:
             raise with_advice(error, "annotate the result") from None
-    packed = pack_typed(value, converter, f"{where}: result", depth_max, level=level)
+    packed = pack_result(value, converter, f"{where}: result", depth_max, level)
     return [_Kind.TYPED, packed, body.version]
 
 
@@ -221,7 +221,7 @@ def copy_result(value: Any, body: Body) -> Any:
 
 def _open_typed(packed: Any, body: Body) -> Any:
     try:
-        return unpack_typed(packed, body.annotations.converter(RESULT), "result", purpose="result")
+        return unpack_result(packed, body.annotations.converter(RESULT), "result")
     except (MismatchError, WireError, TypeError, ValueError) as error:
         raise ResultError(
             f"{body.name}() was executed, but the code of this program cannot read its result:"

@@ -39,7 +39,6 @@ from .values import (
     UNCHANGING,
     Converter,
     MismatchError,
-    Packer,
     SortedDict,
     attribute_converter,
     encode_items,
@@ -48,9 +47,10 @@ from .values import (
     limits_at,
     pack,
     place_of,
+    state_packer,
     unpack,
     unpack_items,
-    unpack_typed,
+    unpack_state,
     weigh,
     with_advice,
     without_numpy,
@@ -157,7 +157,7 @@ class _Attribute:
     ) -> None:
         self._name, self._owner, self._kind, self._level = name, owner, kind, level
         self._where = f"attribute {name!r} of {owner}"
-        self._packer = Packer(STORED_DEPTH_MAX, is_digest=is_digest, is_state=True, level=level)
+        self._packer = state_packer(level, is_digest=is_digest)
 
     @cached_property
     def _converter(self) -> Converter:
@@ -233,7 +233,7 @@ def unpack_attributes(packed: dict[str, Any], kind: type | None) -> dict[str, An
             attributes[name] = _unpack(value)
         except WireError:
             try:
-                attributes[name] = unpack_typed(value, attribute_converter(kind, name), name)
+                attributes[name] = unpack_state(value, attribute_converter(kind, name), name)
             except MismatchError as error:
                 raise VersionError(
                     f"the code of this node cannot read the stored state: {error}. Start it with"

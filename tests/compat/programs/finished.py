@@ -5,6 +5,8 @@ finished.py read DIRECTORY          print all records, typed and untyped
 finished.py register DIRECTORY      keep an address, with a conversion that the program registers
 finished.py address DIRECTORY       print the addresses, without that registration
 finished.py level4                  print what commands with the new types do at feature level 4
+finished.py roots LEVEL             print the digests, results and stored forms of root models
+finished.py open STORED             print the values that `roots` has printed the forms of
 """
 
 import dataclasses
@@ -12,15 +14,17 @@ import json
 import sys
 from ipaddress import IPv4Address
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 from uuid import UUID
 
 import numpy as np
+import pydantic
 import trio
 
 import trioraft as tr
 from trioraft.objects import Call, Map, Queue
-from trioraft.wire import encode_value
+from trioraft.replicated import open_answer
+from trioraft.wire import decode_value, encode_value
 
 
 @dataclasses.dataclass
@@ -88,6 +92,60 @@ def at_level_4() -> list[str]:
     return [*map(repr, [*found, *map(encode_value, sender.snapshot())])]
 
 
+class Amount(pydantic.RootModel[Annotated[int, pydantic.Field(gt=0)]]):
+    pass
+
+
+class Users(pydantic.RootModel[list[User]]):
+    _count: int
+
+    def model_post_init(self, _context: Any) -> None:
+        self._count = len(self.root)
+
+
+@dataclasses.dataclass
+class Account:
+    users: Users
+    balance: Amount
+    limit: Amount = dataclasses.field(default_factory=lambda: Amount(5))
+
+
+class Bank(tr.Replicated):
+    accounts: list[Account | Amount]
+
+    def __init__(self) -> None:
+        self.accounts = []
+
+    @tr.command
+    def open(self) -> list[Account | Amount]:
+        self.accounts = [Account(Users([User("ada")]), Amount(1000)), Amount(7)]
+        return self.accounts
+
+
+def write_roots(level: str) -> dict[str, Any]:
+    bank = Bank()
+    bank._trioraft.level = int(level)
+    result = bank.apply(Call("open", 1, {}), tr.ApplyContext(1, 1, 1, 1, 0.0))
+    return {
+        "digest": bank.digest()()["accounts"].hex(),
+        "result": result.hex(),
+        "snapshot": encode_value([*bank.snapshot()]).hex(),
+        "stored": Map[list[Account | Amount]]._trioraft_values.encode(bank.accounts, "value"),
+    }
+
+
+def open_roots(text: str) -> list[Any]:
+    forms, bank, values = json.loads(text), Bank(), Map[list[Account | Amount]]._trioraft_values
+    found = [
+        open_answer(bytes.fromhex(forms["result"]), (), "open", 1, Bank.open.body),
+        values.decode(forms["stored"], "key", 1, ""),
+    ]
+    if "snapshot" in forms:
+        bank.restore(iter(decode_value(bytes.fromhex(forms["snapshot"]))))
+        found.append(bank.accounts)
+    return [[one.users._count, one.balance.root, other.root] for one, other in found]
+
+
 async def main(mode: str, directory: str, key: str = "") -> Any:
     async with tr.open_manager(
         node_id=1,
@@ -117,4 +175,6 @@ if __name__ == "__main__":
         tr.register_type(IPv4Address, str, encode=str, decode=IPv4Address)
     if sys.argv[1] in ("write", "read"):
         tr._features.FEATURE_LEVEL = 4
-    print(json.dumps(at_level_4() if sys.argv[1] == "level4" else trio.run(main, *sys.argv[1:])))
+    modes: dict[str, Any] = {"level4": at_level_4, "roots": write_roots, "open": open_roots}
+    mode, *rest = sys.argv[1:]
+    print(json.dumps(modes[mode](*rest) if mode in modes else trio.run(main, mode, *rest)))

@@ -8,6 +8,7 @@ Modules:
 - `_values`: serializable values and `SortedDict`.
 - `_typed`, `_instances` and `_annotated`: packing of all other values, by their annotations.
 - `_finished`: packing of values whose validators must not run again.
+- `_aliases`: finds the values that only their constructors can rebuild.
 - `_conforming`: makes the arguments for a strict group match their annotations.
 - `_shared`: the stored form of the values of typed collections.
 - `_conversion`: reads annotations, and converts between values and their plain form.
@@ -16,6 +17,7 @@ Modules:
 - `_limits`: nesting limits, by feature level.
 """
 
+from ._aliases import Origin as Origin
 from ._annotated import (
     RESULT as RESULT,
     Annotations as Annotations,
@@ -48,7 +50,11 @@ from ._conversion import (
 )
 from ._finished import (
     pack_finished as pack_finished,
+    pack_result as pack_result,
+    state_packer as state_packer,
     unpack_finished as unpack_finished,
+    unpack_result as unpack_result,
+    unpack_state as unpack_state,
 )
 from ._freezing import (
     EXACT_LEVEL as EXACT_LEVEL,
@@ -74,7 +80,6 @@ from ._typed import (
     PAIRS as PAIRS,
     TYPED_LEVEL as TYPED_LEVEL,
     MismatchError as MismatchError,
-    Packer as Packer,
     is_finished as is_finished,
     is_typed as is_typed,
     member_name as member_name,

@@ -1,93 +1,152 @@
 """Packs a *finished* value: one whose validators have run where it was created, and run no more.
 
 The form is that of `_typed` for state, so a record keeps its derived attributes and is rebuilt
-without its constructor. Two things are added:
+without its constructor. From `FINISHED_LEVEL`, arguments, results and state have two additions:
 
 - A derived attribute needs no annotation if it consists of standard types and of those in the
   record's fields. Such attributes are collected in the detail ``$inferred``.
 - A pydantic `RootModel` is a record with the field ``root``. As a leaf, it would be validated.
-
-The reader may have another revision of the class, so it drops the derived attributes that its own
-revision cannot hold.
 """
 
 from __future__ import annotations
 
 import inspect
 from collections import Counter, OrderedDict, deque
-from datetime import date, datetime, time, timedelta
-from decimal import Decimal
+from contextlib import suppress
 from functools import lru_cache
 from types import MemberDescriptorType
 from typing import Any, Final
-from uuid import UUID
 
+from ..._errors import WireError
+from ._aliases import Origin, needs_constructor
 from ._annotated import Place, place_of
-from ._conversion import (
-    ANYTHING,
-    Alias,
-    Converter,
-    Custom,
-    Entries,
-    Instance,
-    Items,
-    MisfitError,
-    Model,
-    Union,
-    converter_for,
-)
-from ._limits import DEPTH_MAX
+from ._conversion import ANYTHING, Converter, Instance, MisfitError, Root, converter_for
+from ._conversion._converter import Walk, sort_key
+from ._freezing import IMMUTABLE
+from ._instances import Trusting
+from ._limits import DEPTH_MAX, LIBRARY_LEVEL, STORED_DEPTH_MAX
 from ._typed import Packer, UnknownError, Unpacker, detail_converter
+from ._values import UNCHANGING
 
 _INFERRED: Final = "$inferred"
-_STANDARD: Final = (Decimal, UUID, date, datetime, time, timedelta)
+_STANDARD: Final = sorted(IMMUTABLE - UNCHANGING, key=lambda kind: kind.__name__)
 
 
-def pack_finished(value: Any, converter: Converter, path: str, depth_max: int) -> Any:
-    """Pack a value that has passed `check_type`.
+def pack_finished(
+    value: Any, converter: Converter, path: str, depth_max: int, origin: Origin = Origin.CALLER
+) -> Any:
+    """Pack an argument that has passed `check_type`.
 
     Raises:
-        WireError: a derived attribute cannot be packed, or the value is nested too deeply.
+        WireError: only its constructor can make a part of it, or it is nested too deeply.
     """
-    return _FinishedPacker(depth_max).pack_at(value, place_of(converter), path)
+    packed = _FinishedPacker(depth_max).pack_at(value, place_of(converter), path)
+    check_aliases(value, converter, path, origin)
+    return packed
+
+
+def check_aliases(value: Any, converter: Converter, path: str, origin: Origin) -> None:
+    """Raise `WireError` if finishing a value would split an alias; see `_aliases`."""
+    if needs_constructor(value, converter, origin):
+        raise WireError(
+            f"{path}: a derived attribute shares a mutable part with the rest of the value, and"
+            " they would arrive as two: make the attribute a property or a cached_property"
+        )
 
 
 def unpack_finished(packed: Any, converter: Converter, path: str) -> Any:
     """Reverse `pack_finished`. The errors are those of `unpack_typed`."""
+    return _DroppingUnpacker("state").unpack_at(packed, place_of(converter), path)
+
+
+def pack_result(value: Any, converter: Converter, path: str, depth_max: int, level: int) -> Any:
+    """Pack a return value. The errors are those of `pack_typed`."""
+    kind = _ResultPacker if level >= LIBRARY_LEVEL else Packer
+    return kind(depth_max, level=level).pack_at(value, place_of(converter), path)
+
+
+def unpack_result(packed: Any, converter: Converter, path: str) -> Any:
+    """Reverse `pack_result`. The errors are those of `unpack_typed`."""
+    return _ResultUnpacker("result").unpack_at(packed, place_of(converter), path)
+
+
+def state_packer(level: int, *, is_digest: bool) -> Packer:
+    """Return the packer for the attributes of an object."""
+    kind = _DigestPacker if is_digest else _StatePacker if level >= LIBRARY_LEVEL else Packer
+    return kind(STORED_DEPTH_MAX, is_digest=is_digest, is_state=True, level=level)
+
+
+def unpack_state(packed: Any, converter: Converter, path: str) -> Any:
+    """Reverse a `state_packer` of any level. The errors are those of `unpack_typed`."""
     return _FinishedUnpacker("state").unpack_at(packed, place_of(converter), path)
 
 
 def pack_derived(record: Instance, value: Any) -> dict[str, Any]:
-    """Pack the attributes of a record that are not fields. Raises `MisfitError`."""
-    packer, packed = _FinishedPacker(DEPTH_MAX), dict[str, Any]()
+    """Pack what the plain form of a record lacks: its derived attributes, and the fields that have
+    a root model with such attributes. Raises `MisfitError`.
+    """
+    packed: dict[str, Any] = {}
     for name, item in record.other_attributes(value).items():
-        packer._add_detail(packed, record, name, item, 0)
+        _FinishedPacker(DEPTH_MAX)._add_detail(packed, record, name, item, 0)
+    for name in root_fields(record):
+        packer, place = _FinishedPacker(DEPTH_MAX), place_of(record.fields[name].converter)
+        field = packer._pack(getattr(value, name, None), place, 0)
+        if packer.has_derived_root:
+            packed[name] = field
     return packed
 
 
 def unpack_derived(record: Instance, packed: dict[str, Any]) -> dict[str, Any]:
     """Reverse `pack_derived`. Raises `MisfitError`."""
-    unpacker, details = _FinishedUnpacker("state"), dict[str, Any]()
+    unpacker, found = _DroppingUnpacker("state"), dict[str, Any]()
     for name, item in packed.items():
         try:
-            unpacker._add_detail(details, record, name, item)
+            if name in root_fields(record):
+                found[name] = unpacker.unpack(item, place_of(record.fields[name].converter))
+            else:
+                unpacker._add_detail(found, record, name, item)
         except MisfitError as misfit:
             misfit.steps.append(f".{name}")
             raise
-    return details
+    return found
+
+
+@lru_cache(maxsize=4096)
+def root_fields(record: Instance) -> tuple[str, ...]:
+    """Return the fields that can hold a root model with validators, outside any other record."""
+    fields = record.fields.items()
+    return tuple(name for name, field in fields if _has_root(field.converter, set()))
+
+
+def _has_root(converter: Converter, seen: set[Converter]) -> bool:
+    if converter in seen or isinstance(converter, Instance):
+        return False
+    seen.add(converter)
+    if isinstance(converter, Root) and converter.record.has_validators:
+        return True
+    return any(_has_root(part, seen) for part in converter.parts())
 
 
 class _FinishedPacker(Packer):
+    has_derived_root = False
+    """Whether it has met a root model with derived attributes."""
+
     def _leaf(self, value: Any, place: Place, depth: int) -> Any:
-        roots = _with_roots(place)
-        for record in roots.records:
-            if record.kind is type(value):
-                return self._record(value, record, roots, depth, is_chosen=len(place.leaves) > 1)
+        for leaf in place.leaves:
+            if isinstance(leaf, Root) and leaf.kind is type(value):
+                return self._root(value, leaf, place, depth)
         return super()._leaf(value, place, depth)
+
+    def _root(self, value: Any, root: Root, place: Place, depth: int) -> Any:
+        self.has_derived_root |= bool(root.record.other_attributes(value))
+        is_chosen = len(place.leaves) + len(place.records) > 1
+        return self._record(value, root.record, _with_roots(place), depth, is_chosen=is_chosen)
 
     def _add_detail(
         self, details: dict[str, Any], record: Instance, name: str, item: Any, depth: int
     ) -> None:
+        # A derived numpy scalar keeps its type, as it would if the constructor ran again.
+        was_state, self._is_state = self._is_state, self._is_state or not name.startswith("$")
         try:
             super()._add_detail(details, record, name, item, depth)
         except MisfitError:
@@ -101,11 +160,48 @@ class _FinishedPacker(Packer):
                     " supported type, or make it a cached_property"
                 ) from None
             details.setdefault(_INFERRED, {})[name] = packed
+        finally:
+            self._is_state = was_state
+
+
+class _StatePacker(_FinishedPacker):
+    """Leaves a root model to its constructor if only that can make its derived attributes."""
+
+    def _root(self, value: Any, root: Root, place: Place, depth: int) -> Any:
+        try:
+            packed = super()._root(value, root, place, depth)
+        except MisfitError as misfit:
+            try:
+                return Packer._leaf(self, value, place, depth)
+            except MisfitError:
+                raise misfit from misfit.__cause__
+        if needs_constructor(value, root, Origin.CALLER):
+            return Packer._leaf(self, value, place, depth)
+        return packed
+
+
+class _ResultPacker(_FinishedPacker):
+    """Keeps a root model a leaf if it can be one. Older clients read nothing else."""
+
+    def _root(self, value: Any, root: Root, place: Place, depth: int) -> Any:
+        with suppress(MisfitError):
+            return Packer._leaf(self, value, place, depth)
+        return super()._root(value, root, place, depth)
+
+
+class _DigestPacker(_ResultPacker):
+    """Hashes a root model as a leaf at all levels, like older releases, but runs no validator."""
+
+    def _encode_leaf(self, leaf: Converter, value: Any, depth: int, walk: Walk) -> Any:
+        walk.is_verifying = isinstance(leaf, Root) and leaf.kind is type(value)
+        return leaf.encode(value, depth, walk)
 
 
 class _FinishedUnpacker(Unpacker):
     def _choose(self, label: str, place: Place) -> Instance:
         roots = _with_roots(place)
+        if not roots.records or any(record.tag == label for record in place.records):
+            return super()._choose(label, place)
         if any(record.tag == label.removeprefix("|") for record in roots.records):
             return super()._choose(label, roots)
         return super()._choose(label, place if place.records else roots)
@@ -113,19 +209,49 @@ class _FinishedUnpacker(Unpacker):
     def _add_detail(
         self, details: dict[str, Any], record: Instance, name: str, packed: Any
     ) -> None:
-        if name == _INFERRED:
-            if type(packed) is not dict:
-                raise MisfitError("expected attributes by name")
-            for each, item in packed.items():
-                if _can_hold(record.kind, each):
-                    details[each] = self.unpack(item, _inferred_place(record))
-        elif name.startswith("$") or _can_hold(record.kind, name):
+        if name != _INFERRED:
+            super()._add_detail(details, record, name, packed)
+            return
+        if type(packed) is not dict:
+            raise MisfitError("expected attributes by name")
+        for each, item in packed.items():
+            if _can_hold(record.kind, each):
+                details[each] = self.unpack(item, _inferred_place(record))
+
+
+class _DroppingUnpacker(_FinishedUnpacker):
+    """Drops the derived attributes that only the writer's revision of a class can hold."""
+
+    def _add_detail(
+        self, details: dict[str, Any], record: Instance, name: str, packed: Any
+    ) -> None:
+        if name.startswith("$") or _can_hold(record.kind, name):
             try:
                 super()._add_detail(details, record, name, packed)
             except UnknownError:
                 # Only the writer's revision has this annotation, so ours does not use the value.
                 if name.startswith("$") or detail_converter(record, name) is not ANYTHING:
                     raise
+
+
+class _ResultUnpacker(_FinishedUnpacker):
+    """Lets no validator change or reject a root model that came as a leaf. A leaf has no derived
+    attributes, so the constructor is still tried.
+    """
+
+    def _decode_leaf(self, leaf: Converter, plain: Any, walk: Walk) -> Any:
+        if not isinstance(leaf, Root):
+            return leaf.decode(plain, 0, walk)
+        try:
+            sent = leaf.decode(plain, 0, Trusting(STORED_DEPTH_MAX, None))
+        except MisfitError:  # such as a union whose members differ only in their validators
+            return leaf.decode(plain, 0, walk)
+        with suppress(MisfitError):
+            made = leaf.decode(plain, 0, walk)
+            one, other = (sort_key(walk.encode_copy(leaf, each, 0)) for each in (made, sent))
+            if one == other:
+                return made
+        return sent
 
 
 @lru_cache(maxsize=4096)
@@ -137,43 +263,32 @@ def _can_hold(kind: type, name: str) -> bool:
     return kind.__dictoffset__ != 0 and not hasattr(member, "__set__")
 
 
+class _Anywhere(Place):
+    """A place for the given types, and for containers of them at any depth."""
+
+    def __init__(self, converters: list[Converter]) -> None:
+        super().__init__(converters)
+        self.containers.update({set, frozenset, deque, OrderedDict, Counter})
+        self.key = self
+
+    def item(self, index: int) -> Place:
+        return self
+
+    def value(self, key: Any) -> Place:
+        return self
+
+
 @lru_cache(maxsize=1024)
 def _inferred_place(record: Instance) -> Place:
     """Return what an attribute of a record can be if it has no annotation."""
     known = place_of(*record.reachable(), *map(converter_for, _STANDARD))
-    inner = Alias("Any")
-    items = Items("a collection", (list, tuple, set, frozenset, deque), inner)
-    key = Union([*known.records, *known.leaves, items])
-    mappings = [Entries("a mapping", kind, key, inner) for kind in (dict, OrderedDict, Counter)]
-    inner.target = Union([key, *mappings])
-    return place_of(inner)
+    # A class is reached once for each union that it is in, and for each set of type arguments.
+    records = {each.kind: each for each in known.records}
+    return _Anywhere([*records.values(), *dict.fromkeys(known.leaves)])
 
 
 @lru_cache(maxsize=4096)
 def _with_roots(place: Place) -> Place:
     """Return a place that has the root models among the leaves of `place` as records."""
-    return place_of(
-        *[
-            Model(leaf.name, leaf.kind, _RootHints(leaf.stored))
-            for leaf in place.leaves
-            # A root model may also be a registered type, with functions of its own.
-            if isinstance(leaf, Custom) and leaf._decode == getattr(leaf.kind, "model_validate", 0)
-            if getattr(leaf.kind, "__pydantic_root_model__", False)
-        ]
-    )
-
-
-class _RootHints:
-    """The `Hints` of a root model."""
-
-    def __init__(self, root: Converter) -> None:
-        self._root = root
-
-    def converter(self, _name: str, /) -> Converter:
-        return ANYTHING
-
-    def origin(self, _name: str, /) -> object:
-        return None
-
-    def read(self, _annotation: object, /) -> Converter:
-        return self._root
+    roots = [leaf.record for leaf in place.leaves if isinstance(leaf, Root)]
+    return place_of(*dict.fromkeys(roots))

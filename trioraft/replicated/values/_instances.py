@@ -11,7 +11,8 @@ import inspect
 from functools import lru_cache
 from typing import Any, Final
 
-from ._conversion import Instance, Model, Struct
+from ._conversion import Instance, Model, Root, Struct
+from ._conversion._converter import Walk
 from ._conversion._pydantic import UNSET
 from ._conversion._records import MISSING, Attrs, is_same
 
@@ -72,7 +73,7 @@ def rebuild(record: Instance, fields: dict[str, Any], details: dict[str, Any]) -
         value, attributes = object.__new__(kind), fields | details
     if isinstance(record, Attrs) and _caches_hash(kind):
         attributes[_CACHED_HASH] = None
-    properties = _properties(record) if details else ()
+    properties = managed_fields(record) if details else ()
     for name, item in attributes.items():
         if name not in properties:
             object.__setattr__(value, name, item)
@@ -84,6 +85,34 @@ def rebuild(record: Instance, fields: dict[str, Any], details: dict[str, Any]) -
     return value
 
 
+def rebuild_plain(
+    record: Instance, plain: dict[Any, Any], derived: dict[str, Any], depth: int, walk: Walk
+) -> Any:
+    """Make a record from its plain form. What is in `derived` takes precedence."""
+    given, details = record.untagged(plain, walk), dict[str, Any]()
+    if isinstance(record, Model):
+        given, details[UNSET], details[EXTRA] = record.split(given, depth, walk)
+    fields = record.convert_fields(given, depth, walk, encode=False)
+    if isinstance(record, Model):
+        fields |= record.enum_values(given, depth, walk)
+    if len(given) != len(record.fields):
+        note_missing(record, details, record.fields.keys() - given.keys())
+    for name, item in derived.items():
+        (fields if name in record.fields else details).update({name: item})
+    return rebuild(record, fields, details)
+
+
+class Trusting(Walk):
+    """Decodes plain forms without constructors, and so without derived attributes."""
+
+    def restore(self, record: Instance, plain: Any, depth: int) -> Any:
+        return rebuild_plain(record, plain, {}, depth, self) if type(plain) is dict else MISSING
+
+    def restore_root(self, root: Root, plain: Any, depth: int) -> Any:
+        content = plain["root"] if root.is_wrapped(plain) else plain
+        return rebuild(root.record, {"root": root.stored.decode(content, depth, self)}, {})
+
+
 def _has(value: Any, name: str, item: Any) -> bool:
     try:
         return is_same(getattr(value, name), item)
@@ -92,7 +121,7 @@ def _has(value: Any, name: str, item: Any) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def _properties(record: Instance) -> tuple[str, ...]:
+def managed_fields(record: Instance) -> tuple[str, ...]:
     """Return the fields that a property or a custom descriptor stores."""
     kinds = {name: type(inspect.getattr_static(record.kind, name, None)) for name in record.fields}
     return tuple(

@@ -9,20 +9,27 @@ A record with validators that is written as an instance is *finished*: it carrie
 attributes and a checksum, and readers rebuild it without its constructor. An edit by an untyped
 program breaks the checksum, so the result is validated like any other plain form. The checksum
 guards against accidents only. A program that may write can compute it.
+
+The plain form of a pydantic `RootModel` has no such key. The checksum of the record around it
+covers it. If there is none, it is *wrapped* in a record of its own, but only if its constructor
+would change it, because released readers cannot read that form.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import suppress
+from functools import lru_cache
 from hashlib import blake2b
 from typing import Any, Final
 
 from ..._errors import WireError, explain
-from ._conversion import ANYTHING, Converter, Instance, MisfitError, Model
+from ._aliases import Origin, needs_constructor
+from ._conversion import ANYTHING, Converter, Custom, Instance, MisfitError, Root
 from ._conversion._converter import ITEMS_MAX, Walk
-from ._conversion._pydantic import UNSET
 from ._conversion._records import DEFAULTS, MISSING, TAG
-from ._finished import pack_derived, unpack_derived
-from ._instances import EXTRA, note_missing, rebuild
+from ._finished import check_aliases, pack_derived, root_fields, unpack_derived
+from ._instances import Trusting, rebuild, rebuild_plain
 from ._limits import DEPTH_MAX, LIBRARY_LEVEL, STORED_DEPTH_MAX
 from ._values import SortedDict
 
@@ -30,16 +37,34 @@ _CHECKSUM: Final = "$finished"
 DERIVED: Final = "$derived"
 
 
-def to_shared(converter: Converter, value: Any, path: str, level: int = LIBRARY_LEVEL) -> Any:
+def to_shared(
+    converter: Converter, value: Any, path: str, level: int, origin: Origin = Origin.CALLER
+) -> Any:
     """Return the stored form of a value, at the feature level that `converter` was made for.
 
     Raises:
-        ConversionError: the value does not fit.
+        WireError: the value does not fit.
     """
+
+    def write(*kinds: type[Walk]) -> Any:
+        walks = [kind(DEPTH_MAX, ITEMS_MAX, level) for kind in kinds for _ in range(2)]
+        return _convert(converter.encode, value, path, walks)
+
+    if level < LIBRARY_LEVEL or not _has_validators(converter):
+        return write(Walk)
     # The form without additions is for what only that can hold, such as a value at the depth limit.
-    kinds = (_Finishing, Walk) if level >= LIBRARY_LEVEL else (Walk,)
-    walks = [kind(DEPTH_MAX, ITEMS_MAX, level) for kind in kinds for _ in range(2)]
-    return _convert(converter.encode, value, path, walks)
+    if origin is Origin.STRICT_COMMAND:
+        plain = write(_Wrapping, Walk)
+        check_aliases(value, converter, path, origin)
+        return plain
+    plain = write(_Finishing, Walk)
+    return write(Walk) if needs_constructor(value, converter, origin) else plain
+
+
+@lru_cache(maxsize=1024)
+def _has_validators(converter: Converter) -> bool:
+    reached = [each.record if isinstance(each, Root) else each for each in converter.reachable()]
+    return any(isinstance(each, Instance) and each.has_validators for each in reached)
 
 
 def from_shared(converter: Converter, plain: Any, path: str) -> Any:
@@ -55,7 +80,7 @@ def from_shared(converter: Converter, plain: Any, path: str) -> Any:
 
 
 def check_shared(
-    converter: Converter, plain: Any, path: str, level: int = LIBRARY_LEVEL, *, validate: bool
+    converter: Converter, plain: Any, path: str, level: int, *, validate: bool
 ) -> None:
     """Check that a plain form can be read back, if it is stored as it is.
 
@@ -65,7 +90,7 @@ def check_shared(
     Raises:
         ConversionError: it cannot.
     """
-    kind = Walk if level < LIBRARY_LEVEL else _Finishing if validate else _Trusting
+    kind = Walk if level < LIBRARY_LEVEL else _Finishing if validate else Trusting
     walks = [kind(STORED_DEPTH_MAX, ITEMS_MAX, level) for _ in range(2)]
     _convert(converter.decode, plain, path, walks)
 
@@ -89,49 +114,63 @@ class _Finishing(Walk):
     """Writes and reads finished records."""
 
     _is_covered = False
-    """Whether the walk is inside a record whose checksum is right, and so covers all its parts."""
+    """Whether the innermost record around this part is finished, so that its checksum covers it."""
 
-    def finish(self, record: Instance, value: Any, plain: dict[str, Any], depth: int) -> bool:
-        if not record.has_validators:
-            return False
+    def finish(self, record: Instance, value: Any, depth: int) -> Any:
+        if not record.has_validators and not root_fields(record):
+            return MISSING
         try:
             derived = pack_derived(record, value)
         except MisfitError:  # such as a compiled pattern, which only the constructor can make
-            return False
+            return self._uncovered(record.encode, value, depth)
+        plain = self._covering(True, record.encode_fields, value, depth, self)
         record.mark_defaults(plain, depth, self)
+        return self._marked(plain, derived, depth)
+
+    def finish_root(self, root: Root, value: Any, depth: int) -> Any:
+        if not root.record.has_validators or type(value) is not root.record.kind:
+            return MISSING
+        plain = root.stored.encode(value.root, depth, self)
+        if self._is_covered or self.is_verifying or self._survives(root, value, plain, depth):
+            return plain
+        wrapped = self._marked({"root": plain}, pack_derived(root.record, value), depth)
+        return {TAG: root.record.tag, **wrapped}
+
+    def _survives(self, root: Root, value: Any, plain: Any, depth: int) -> bool:
+        """Whether the constructor makes this root model from its plain form."""
+        with suppress(MisfitError):
+            root.verify(value, plain, depth, self)
+            return True
+        return False
+
+    def _marked(self, plain: dict[str, Any], derived: dict[str, Any], depth: int) -> Any:
         self.enter(1, depth + 1)
         marks = plain.setdefault(DEFAULTS, {})
         if derived:
             marks[DERIVED] = ANYTHING.encode(derived, depth + 2, self)
         marks[_CHECKSUM] = _checksum(plain)
-        return True
+        return plain
 
     def restore(self, record: Instance, plain: Any, depth: int) -> Any:
         if type(plain) is not dict or not self._is_finished(plain):
-            return MISSING
-        given = record.untagged(plain, self)
-        details: dict[str, Any] = {}
-        if isinstance(record, Model):
-            given, unset, extra = record.split(given, depth, self)
-            details = {UNSET: unset, EXTRA: extra}
-        was_covered, self._is_covered = self._is_covered, True
-        try:
-            fields = record.convert_fields(given, depth, self, encode=False)
-        finally:
-            self._is_covered = was_covered
-        if isinstance(record, Model):
-            fields |= record.enum_values(given, depth, self)
-        if len(given) != len(record.fields):
-            note_missing(record, details, record.fields.keys() - given.keys())
-        return rebuild(record, fields, self._derived(record, plain) | details)
+            return self._uncovered(record.decode, plain, depth) if root_fields(record) else MISSING
+        derived = _derived(record, plain) if DERIVED in plain[DEFAULTS] else {}
+        if self._is_covered:
+            return rebuild_plain(record, plain, derived, depth, self)
+        return self._covering(True, rebuild_plain, record, plain, derived, depth, self)
 
-    def _derived(self, record: Instance, plain: dict[Any, Any]) -> dict[str, Any]:
-        if DERIVED not in plain[DEFAULTS]:
-            return {}
-        try:
-            return unpack_derived(record, plain[DEFAULTS][DERIVED])
-        except (AttributeError, TypeError, ValueError, WireError) as error:
-            raise MisfitError(f'"{DERIVED}" is malformed: {explain(error)}') from None
+    def restore_root(self, root: Root, plain: Any, depth: int) -> Any:
+        if not root.is_wrapped(plain):
+            if not self._is_covered:
+                return MISSING
+            return rebuild(root.record, {"root": root.stored.decode(plain, depth, self)}, {})
+        if not self._is_finished(plain):
+            return Custom.decode(root, plain["root"], depth, self)
+        found = _derived(root.record, plain) if DERIVED in plain[DEFAULTS] else {}
+        content = found.pop("root", MISSING)
+        if content is MISSING:
+            content = root.stored.decode(plain["root"], depth, self)
+        return rebuild(root.record, {"root": content}, found)
 
     def _is_finished(self, plain: dict[Any, Any]) -> bool:
         marks = plain.get(DEFAULTS)
@@ -139,15 +178,30 @@ class _Finishing(Walk):
             return False
         return self._is_covered or marks[_CHECKSUM] == _checksum(plain)
 
+    def _uncovered(self, convert: Callable[..., Any], value: Any, depth: int) -> Any:
+        """Convert a record that is not finished, and so leaves its root models to be validated."""
+        return self._covering(False, convert, value, depth, self) if self._is_covered else MISSING
 
-class _Trusting(_Finishing):
-    """Reads every record as if it were finished."""
+    def _covering(self, is_covered: bool, convert: Callable[..., Any], *args: Any) -> Any:
+        before, self._is_covered = self._is_covered, is_covered
+        try:
+            return convert(*args)
+        finally:
+            self._is_covered = before
 
-    def _is_finished(self, plain: dict[Any, Any]) -> bool:
-        return True
 
-    def _derived(self, record: Instance, plain: dict[Any, Any]) -> dict[str, Any]:
-        return {}
+class _Wrapping(_Finishing):
+    """Wraps a root model without trying its constructor."""
+
+    def _survives(self, root: Root, value: Any, plain: Any, depth: int) -> bool:
+        return False
+
+
+def _derived(record: Instance, plain: dict[Any, Any]) -> dict[str, Any]:
+    try:
+        return unpack_derived(record, plain[DEFAULTS][DERIVED])
+    except (AttributeError, TypeError, ValueError, WireError) as error:
+        raise MisfitError(f'"{DERIVED}" is malformed: {explain(error)}') from None
 
 
 def _checksum(plain: dict[Any, Any]) -> str:

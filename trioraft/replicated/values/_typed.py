@@ -253,7 +253,8 @@ class Packer:
         error = None
         for leaf in place.leaves:
             try:
-                plain = leaf.encode(value, depth, Walk(self._depth_max, None, self._level))
+                walk = Walk(self._depth_max, None, self._level)
+                plain = self._encode_leaf(leaf, value, depth, walk)
             except MisfitError as misfit:
                 if isinstance(value, getattr(leaf, "kind", ())):
                     error = misfit
@@ -273,6 +274,9 @@ class Packer:
         if type(value) is int:
             raise MisfitError("an int must fit in 64 bits: use Decimal or str for a larger one")
         raise error or MisfitError(place.why_not(type(value)))
+
+    def _encode_leaf(self, leaf: Converter, value: Any, depth: int, walk: Walk) -> Any:
+        return leaf.encode(value, depth, walk)
 
 
 def _label(leaf: Converter, value: Any) -> str:
@@ -426,7 +430,7 @@ class Unpacker:
             if not (is_alone or leaf.name == name or isinstance(leaf, Choice)):
                 continue
             try:
-                value = leaf.decode(plain, 0, Walk(STORED_DEPTH_MAX, None))
+                value = self._decode_leaf(leaf, plain, Walk(STORED_DEPTH_MAX, None))
             except MisfitError as misfit:
                 if misfit.__cause__ is not None and not misfit.is_local:
                     raise  # the user's code has rejected it
@@ -435,6 +439,9 @@ class Unpacker:
                 if is_alone or _label(leaf, value) == name:
                     return value
         raise error or UnknownError(f"the annotation does not have {show(name)}")
+
+    def _decode_leaf(self, leaf: Converter, plain: Any, walk: Walk) -> Any:
+        return leaf.decode(plain, 0, walk)
 
 
 def _is_tail(rest: list[Any]) -> bool:

@@ -40,7 +40,7 @@ from ._converter import (
 from ._custom import Custom as Custom
 from ._libraries import library_converter as library_converter, numpy_converter as numpy_converter
 from ._numpy import NUMPY as NUMPY, python_scalar as python_scalar, without_numpy as without_numpy
-from ._pydantic import Model as Model
+from ._pydantic import Model as Model, Root as Root
 from ._records import (
     Field as Field,
     Instance as Instance,

@@ -13,6 +13,7 @@ from .._values import StateDict
 from ._numpy import python_scalar
 
 if TYPE_CHECKING:
+    from ._pydantic import Root
     from ._records import Instance
 
 ITEMS_MAX: Final = 5_000_000
@@ -103,12 +104,20 @@ class Walk:
         """Return the Python scalar that stands for a value, or else the value itself."""
         return python_scalar(value) if self.level >= LIBRARY_LEVEL else value
 
-    def finish(self, record: Instance, value: Any, plain: dict[str, Any], depth: int) -> bool:
-        """Complete the plain form of a record for `restore`, and return whether that was done."""
-        return False
+    def finish(self, record: Instance, value: Any, depth: int) -> Any:
+        """Return the form of a record that `restore` reads, or else `dataclasses.MISSING`."""
+        return dataclasses.MISSING
 
     def restore(self, record: Instance, plain: Any, depth: int) -> Any:
         """Return a record that needs no constructor, or else `dataclasses.MISSING`."""
+        return dataclasses.MISSING
+
+    def finish_root(self, root: Root, value: Any, depth: int) -> Any:
+        """Like `finish`, for a root model."""
+        return dataclasses.MISSING
+
+    def restore_root(self, root: Root, plain: Any, depth: int) -> Any:
+        """Like `restore`, for a root model."""
         return dataclasses.MISSING
 
     def encode_copy(self, converter: Converter, value: Any, depth: int) -> Any:

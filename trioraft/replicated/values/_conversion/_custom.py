@@ -42,15 +42,19 @@ class Custom(Converter):
             raise self.wrong_type(value)
         plain = self.stored.encode(run_user_code(self.name, self._encode, value), depth, walk)
         if not walk.is_verifying:
-            counted = walk.items
-            twin = self.decode(plain, depth, walk)
-            if type(twin) is not type(value) or not self._is_same(value, twin, plain, depth, walk):
-                raise MisfitError(
-                    f"this {type(value).__name__} would not come back as it is: use"
-                    " trioraft.register_type with functions that reverse each other"
-                )
-            walk.items = counted
+            self.verify(value, plain, depth, walk)
         return plain
+
+    def verify(self, value: Any, plain: Any, depth: int, walk: Walk) -> None:
+        """Check that decoding reproduces a value."""
+        counted = walk.items
+        twin = self.decode(plain, depth, walk)
+        if type(twin) is not type(value) or not self._is_same(value, twin, plain, depth, walk):
+            raise MisfitError(
+                f"this {type(value).__name__} would not come back as it is: use"
+                " trioraft.register_type with functions that reverse each other"
+            )
+        walk.items = counted
 
     def decode(self, plain: Any, depth: int, walk: Walk) -> Any:
         value = run_user_code(self.name, self._decode, self.stored.decode(plain, depth, walk))

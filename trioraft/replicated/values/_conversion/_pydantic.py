@@ -10,7 +10,17 @@ from typing import Any, Final
 from ...._errors import full_name
 from ._converter import ANYTHING, Converter, MisfitError, Unsupported, Walk, run_user_code, show
 from ._custom import Custom
-from ._records import MISSING, Field, Hints, Instance, constant_factory, is_same, make_field
+from ._records import (
+    DEFAULTS,
+    MISSING,
+    TAG,
+    Field,
+    Hints,
+    Instance,
+    constant_factory,
+    is_same,
+    make_field,
+)
 from ._scalars import Choice
 
 UNSET: Final = "$unset"
@@ -38,10 +48,7 @@ def model_converter(name: str, kind: Any, hints: Hints) -> Converter:
         if info.default_factory is not None and constant_factory(info.default_factory) is None:
             problem = f"decoding {name} would run the default factory of {private}: make it a field"
             return Unsupported(name, problem)
-    if kind.__pydantic_root_model__:
-        root = partial(hints.read, kind.model_fields["root"].annotation)
-        return Custom(name, kind, root, lambda value: value.root, kind.model_validate)
-    return Model(name, kind, hints)
+    return (Root if kind.__pydantic_root_model__ else Model)(name, kind, hints)
 
 
 def special_converter(kind: type) -> Converter | None:
@@ -106,7 +113,9 @@ class Model(Instance):
             plain[UNSET] = ANYTHING.encode(unset, depth + 1, walk)
 
     def other_attributes(self, value: Any) -> dict[str, Any]:
-        return {**super().other_attributes(value), **(value.__pydantic_private__ or {})}
+        found = super().other_attributes(value)
+        found.pop("__pydantic_private__", None)  # a root model has no slot for it
+        return found | (value.__pydantic_private__ or {})
 
     @cached_property
     def has_validators(self) -> bool:
@@ -159,6 +168,32 @@ class Model(Instance):
                 for step in reversed(first["loc"])
             ]
             raise MisfitError(f"not a valid {self.name}: {first['msg']}", *steps) from None
+
+
+class Root(Custom):
+    """A `RootModel`. Its plain form is that of its root. That has no place for the marks of a
+    finished record, so a typed collection may store it *wrapped*, as its `record` with a tag.
+    """
+
+    def __init__(self, name: str, kind: Any, hints: Hints) -> None:
+        stored = partial(hints.read, kind.model_fields["root"].annotation)
+        super().__init__(name, kind, stored, lambda value: value.root, kind.model_validate)
+        self.record: Final = Model(name, kind, hints)
+        """The same class, as a record with the field ``root``."""
+
+    def is_wrapped(self, plain: Any) -> bool:
+        """Whether a stored form is that of `record`."""
+        is_shaped = type(plain) is dict and plain.keys() == {TAG, "root", DEFAULTS}
+        return is_shaped and bool(plain[TAG] == self.record.tag)
+
+    def encode(self, value: Any, depth: int, walk: Walk) -> Any:
+        finished = walk.finish_root(self, value, depth)
+        return super().encode(value, depth, walk) if finished is MISSING else finished
+
+    def decode(self, plain: Any, depth: int, walk: Walk) -> Any:
+        if (restored := walk.restore_root(self, plain, depth)) is not MISSING:
+            return restored
+        return super().decode(plain, depth, walk)
 
 
 _CHECKS: Final = frozenset({

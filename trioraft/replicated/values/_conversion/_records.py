@@ -221,6 +221,17 @@ class Instance(Record):
     def encode(self, value: Any, depth: int, walk: Walk) -> Any:
         if type(value) is not self.kind:
             raise self.wrong_type(value, self.kind)
+        if (finished := walk.finish(self, value, depth)) is not MISSING:
+            return finished
+        plain = self.encode_fields(value, depth, walk)
+        if not walk.is_verifying and (self.runs_code or self.other_attributes(value)):
+            self._verify(value, plain, depth, walk)
+        if walk.marks_defaults:
+            self.mark_defaults(plain, depth, walk)
+        return plain
+
+    def encode_fields(self, value: Any, depth: int, walk: Walk) -> dict[str, Any]:
+        """Return the plain form of a record, without marks or verification."""
         values = {}
         for name, field in self.fields.items():
             if (item := getattr(value, name, MISSING)) is not MISSING:
@@ -229,12 +240,6 @@ class Instance(Record):
                 raise MisfitError("the attribute is not set", self.step(name))
         plain = self.convert_fields(values, depth, walk, encode=True)
         self.add_details(value, plain, depth, walk)
-        if walk.finish(self, value, plain, depth):
-            return plain
-        if not walk.is_verifying and (self.runs_code or self.other_attributes(value)):
-            self._verify(value, plain, depth, walk)
-        if walk.marks_defaults:
-            self.mark_defaults(plain, depth, walk)
         return plain
 
     def mark_defaults(self, plain: dict[str, Any], depth: int, walk: Walk) -> None:

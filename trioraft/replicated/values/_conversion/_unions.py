@@ -15,6 +15,7 @@ from functools import cached_property
 from typing import Any
 
 from ._converter import NONE, SCALARS, Converter, MisfitError, Walk, name_of, show, sort_key
+from ._pydantic import Root
 from ._records import TAG, Instance
 
 
@@ -89,7 +90,7 @@ class Union(Converter):
                 break
         else:
             raise self._best(misfits, value)
-        if len(self._by_form[type(plain)]) == 1:
+        if _wraps(member, plain) or len(self._by_form[type(plain)]) == 1:
             return plain
         if isinstance(member, Instance) and len(self._named(member.tag)) == 1:
             return {TAG: member.tag, **plain}
@@ -132,7 +133,8 @@ class Union(Converter):
         # A form that no member writes may still be JSON for one, like a list for a tuple.
         candidates = self._by_form.get(type(plain), self.members)
         if type(plain) is dict and TAG in plain:
-            candidates = self._named(plain[TAG]) or candidates
+            roots = [each for each in self.members if _wraps(each, plain)]
+            candidates = roots or self._named(plain[TAG]) or candidates
         fits, misfits = [], []
         for member in candidates:
             try:
@@ -174,6 +176,10 @@ class Union(Converter):
         return type(value) in SCALARS and any(
             member.is_of_library and member.has_secrets for member in self.members
         )
+
+
+def _wraps(member: Converter, plain: Any) -> bool:
+    return isinstance(member, Root) and member.is_wrapped(plain)
 
 
 def _writes(member: Converter, value: Any, plain: Any, depth: int, walk: Walk) -> bool:
