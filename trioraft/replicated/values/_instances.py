@@ -11,12 +11,13 @@ import inspect
 from functools import lru_cache
 from typing import Any, Final
 
-from ._conversion import Instance, Model, Root, Struct
+from ._conversion import ANYTHING, Instance, Model, Root, Struct
 from ._conversion._converter import Walk
 from ._conversion._pydantic import UNSET
 from ._conversion._records import MISSING, Attrs, is_same
 
 EXTRA: Final = "$extra"
+_MODEL_DETAILS: Final = frozenset({UNSET, EXTRA})
 _BUILT_IN: Final = ("builtins", "collections", "_collections")
 _CACHED_HASH: Final = "_attrs_cached_hash"
 
@@ -65,10 +66,10 @@ def rebuild(record: Instance, fields: dict[str, Any], details: dict[str, Any]) -
     kind = record.kind
     if isinstance(record, Struct):
         return _rebuild_struct(kind, fields, details)
+    if isinstance(record, Model):
+        return _rebuild_model(record, fields, details)
     if issubclass(kind, tuple):
         value, attributes = tuple.__new__(kind, [fields[name] for name in record.fields]), details
-    elif isinstance(record, Model):
-        value, attributes = object.__new__(kind), _model_attributes(record, fields, details)
     else:
         value, attributes = object.__new__(kind), fields | details
     if isinstance(record, Attrs) and _caches_hash(kind):
@@ -94,7 +95,9 @@ def rebuild_plain(
         given, details[UNSET], details[EXTRA] = record.split(given, depth, walk)
     fields = record.convert_fields(given, depth, walk, encode=False)
     if isinstance(record, Model):
-        fields |= record.enum_values(given, depth, walk)
+        for name in record.enum_fields:
+            if name in given:
+                fields[name] = ANYTHING.decode(given[name], depth, walk)
     if len(given) != len(record.fields):
         note_missing(record, details, record.fields.keys() - given.keys())
     for name, item in derived.items():
@@ -160,29 +163,33 @@ def _inert_subclass(kind: Any) -> Any:
     return type(kind)(f"_Inert{kind.__name__}", (_Inert, kind), {})
 
 
-def _model_attributes(
-    record: Model, fields: dict[str, Any], details: dict[str, Any]
-) -> dict[str, Any]:
-    kind, extra = record.kind, details.get(EXTRA, {})
-    private = {
+def _rebuild_model(record: Model, fields: dict[str, Any], details: dict[str, Any]) -> Any:
+    kind, extra, assign = record.kind, details.get(EXTRA, {}), object.__setattr__
+    value, attributes = object.__new__(kind), {name: fields[name] for name in record.fields}
+    private = _private_attributes(kind, details) if kind.__private_attributes__ else None
+    if not _MODEL_DETAILS.issuperset(details):
+        skipped = private or ()
+        attributes |= {
+            name: item for name, item in details.items() if name[:1] != "$" and name not in skipped
+        }
+    assign(value, "__dict__", attributes)
+    assign(value, "__pydantic_fields_set__", {*fields, *extra}.difference(details.get(UNSET, ())))
+    # A root model has class attributes in place of the other two slots.
+    if not kind.__pydantic_root_model__:
+        assign(value, "__pydantic_extra__", extra if record.allows_extra else None)
+    if private is not None or not kind.__pydantic_root_model__:
+        assign(value, "__pydantic_private__", private)
+    return value
+
+
+def _private_attributes(kind: Any, details: dict[str, Any]) -> dict[str, Any]:
+    return {
         name: details[name] if name in details else (info.default_factory or info.get_default)()
         for name, info in kind.__private_attributes__.items()
         if name in details
         or info.default_factory is not None
         or type(info.default).__name__ != "PydanticUndefinedType"
     }
-    undeclared = {
-        name: item for name, item in details.items() if name not in private and name[:1] != "$"
-    }
-    attributes = {
-        "__dict__": {name: fields[name] for name in record.fields} | undeclared,
-        "__pydantic_fields_set__": {*fields, *extra}.difference(details.get(UNSET, ())),
-        "__pydantic_extra__": extra if kind.model_config.get("extra") == "allow" else None,
-        "__pydantic_private__": private if kind.__private_attributes__ else None,
-    }
-    if kind.__pydantic_root_model__:  # it has class attributes in place of the last two slots
-        return {name: item for name, item in attributes.items() if item is not None}
-    return attributes
 
 
 def _caches_hash(kind: type) -> bool:

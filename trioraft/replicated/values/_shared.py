@@ -207,8 +207,9 @@ def _derived(record: Instance, plain: dict[Any, Any]) -> dict[str, Any]:
 def _checksum(plain: dict[Any, Any]) -> str:
     """NB: stored values have this checksum, so it must never change."""
     # A union adds its tag afterwards.
-    content = {name: item for name, item in plain.items() if name != TAG}
-    content[DEFAULTS] = {name: item for name, item in plain[DEFAULTS].items() if name != _CHECKSUM}
+    content = plain | {DEFAULTS: plain[DEFAULTS].copy()}
+    content.pop(TAG, None)
+    content[DEFAULTS].pop(_CHECKSUM, None)
     return blake2b(_canonical(content).encode(), digest_size=8).hexdigest()
 
 
@@ -217,11 +218,19 @@ def _canonical(plain: Any) -> str:
     write 1.0 as 1.
     """
     kind = type(plain)
+    if kind is dict or kind is SortedDict:
+        pairs = []
+        for key, item in plain.items():
+            # NB: a call for each name and text would slow down every read.
+            start = f"s{len(key)}:{key}" if type(key) is str else _canonical(key)
+            if type(item) is str:
+                pairs.append(f"{start}s{len(item)}:{item}")
+            else:
+                pairs.append(f"{start}{item};" if type(item) is int else start + _canonical(item))
+        pairs.sort()
+        return f"{{{''.join(pairs)}}}"
     if kind is str:
         return f"s{len(plain)}:{plain}"
-    if kind is dict or kind is SortedDict:
-        pairs = sorted([_canonical(key) + _canonical(item) for key, item in plain.items()])
-        return f"{{{''.join(pairs)}}}"
     if kind is list or kind is tuple:
         return f"[{''.join(map(_canonical, plain))}]"
     if kind is bytes:

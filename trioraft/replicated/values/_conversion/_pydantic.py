@@ -121,26 +121,28 @@ class Model(Instance):
     def has_validators(self) -> bool:
         return not self.kind.__pydantic_complete__ or _validates(self.kind.__pydantic_core_schema__)
 
+    @cached_property
+    def allows_extra(self) -> bool:
+        """Whether it keeps the fields that it does not declare."""
+        return bool(self.kind.model_config.get("extra") == "allow")
+
+    @cached_property
+    def enum_fields(self) -> list[str]:
+        """The fields that hold values, where their converters decode to enum members."""
+        return [name for name, each in self.fields.items() if type(each.converter) is _EnumValues]
+
     def split(
         self, plain: dict[Any, Any], depth: int, walk: Walk
     ) -> tuple[dict[Any, Any], list[str], dict[str, Any]]:
         """Split an untagged plain form into its fields, the unset names and the decoded extras."""
         given, extra = dict(plain), {}
         unset = given.pop(UNSET, [])
-        if type(unset) is not list or any(type(name) is not str for name in unset):
+        if type(unset) is not list or (unset and any(type(name) is not str for name in unset)):
             raise MisfitError(f'"{UNSET}" must be a list of field names')
-        if self.kind.model_config.get("extra") == "allow":
+        if self.allows_extra:
             extra = {name: given.pop(name) for name in list(given) if name not in self.fields}
             extra = ANYTHING.decode(extra, depth, walk)
         return given, unset, extra
-
-    def enum_values(self, given: dict[Any, Any], depth: int, walk: Walk) -> dict[str, Any]:
-        """Return the fields that hold values, where their converters decode to enum members."""
-        return {
-            name: ANYTHING.decode(item, depth, walk)
-            for name, item in given.items()
-            if isinstance(self.fields[name].converter, _EnumValues)
-        }
 
     def decode(self, plain: Any, depth: int, walk: Walk) -> Any:
         if (restored := walk.restore(self, plain, depth)) is not MISSING:

@@ -275,10 +275,12 @@ class Instance(Record):
         if type(plain) is not dict:
             raise self.wrong_type(plain)
         if type(defaults := plain.get(DEFAULTS)) is dict:
-            plain = {name: item for name, item in plain.items() if name != DEFAULTS}
-            for name in (defaults.keys() & plain.keys()) - self.fields.keys():
-                if walk.is_lenient and sort_key(plain[name]) == sort_key(defaults[name]):
-                    del plain[name]
+            plain = plain.copy()
+            del plain[DEFAULTS]
+            if walk.is_lenient:
+                for name in (defaults.keys() & plain.keys()) - self.fields.keys():
+                    if sort_key(plain[name]) == sort_key(defaults[name]):
+                        del plain[name]
         if TAG not in plain:
             return cast("dict[Any, Any]", plain)
         if plain[TAG] != self.tag:
