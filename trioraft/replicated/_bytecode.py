@@ -57,6 +57,13 @@ def codes_of(code: CodeType) -> Iterator[CodeType]:
             yield from codes_of(constant)
 
 
+def assigned_in(functions: Iterable[FunctionType]) -> set[str]:
+    """Return the names of the attributes that these functions assign to, on any object."""
+    codes = [code for function in functions for code in codes_of(function.__code__)]
+    steps = (step for code in codes for step in dis.get_instructions(code))
+    return {step.argval for step in steps if step.opname == "STORE_ATTR"}
+
+
 # --- timers and messages --------------------------------------------------------------------------
 
 

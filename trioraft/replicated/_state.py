@@ -12,7 +12,6 @@ size limit is encoded, and its bytes are split over ``PART`` records.
 
 from __future__ import annotations
 
-import dis
 import inspect
 from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
@@ -25,6 +24,7 @@ from .._errors import VersionError, WireError, explain
 from .._machine import StateMachine
 from ..group import GilYielder
 from ..wire import SNAPSHOT_RECORD_BYTES_MAX, EncodedRecord, decode_value, encode_value
+from ._bytecode import assigned_in
 from .values import (
     ANYTHING,
     ARRAY,
@@ -130,8 +130,7 @@ def library_attributes(kind: type) -> frozenset[str]:
     """
     ours = [base for base in kind.__mro__ if base.__module__.startswith("trioraft.")]
     inits = [inspect.unwrap(vars(base)["__init__"]) for base in ours if "__init__" in vars(base)]
-    steps = chain.from_iterable(map(dis.get_instructions, filter(inspect.isfunction, inits)))
-    return frozenset(step.argval for step in steps if step.opname == "STORE_ATTR")
+    return frozenset(assigned_in(filter(inspect.isfunction, inits)))
 
 
 @per_class

@@ -6,13 +6,12 @@ commands may create attributes too.
 
 from __future__ import annotations
 
-import dis
 import functools
 from collections.abc import Collection
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from ._bytecode import codes_of, functions_of
+from ._bytecode import assigned_in, codes_of, functions_of
 from ._methods import Method
 from ._migrations import is_migration
 
@@ -60,13 +59,7 @@ def assigned_by_methods(kind: type) -> set[str]:
         for name, value in vars(base).items()
         if name == "__init__" or isinstance(value, Method) or is_migration(value)
     ]
-    return {
-        step.argval
-        for function in functions_of(members)
-        for code in codes_of(function.__code__)
-        for step in dis.get_instructions(code)
-        if step.opname == "STORE_ATTR"
-    }
+    return assigned_in(functions_of(members))
 
 
 def _scan(classes: list[type]) -> _Assigned:
@@ -75,8 +68,7 @@ def _scan(classes: list[type]) -> _Assigned:
     is_dynamic = False
     for function in functions_of(value for _, value in members):
         codes = list(codes_of(function.__code__))
-        steps = [step for code in codes for step in dis.get_instructions(code)]
-        names |= {step.argval for step in steps if step.opname == "STORE_ATTR"}
+        names |= assigned_in([function])
         # A migration uses `vars(self)` to drop an attribute that not every replica may have.
         markers = _SETTERS if is_migration(function) else _SETTERS | _NAMESPACES
         is_later = function.__name__ not in {"__init__", "__setattr__"}
