@@ -54,7 +54,7 @@ def test_a_failed_handler_is_not_reported_as_a_timer(groups):
 )
 def test_a_method_that_is_not_a_command_is_named(method, text):
     with pytest.raises(TypeError, match=f"pass a command, such as Shop.cancel, not {text}"):
-        defer(method, (), {})
+        defer(method, (), {}, Account()._trioraft)
 
 
 def test_a_timer_is_replaced_and_never_early(groups):

@@ -278,7 +278,8 @@ async def test_old_code_drops_the_derived_attributes_that_it_cannot_hold(slots):
     assert vars(kinds[0].seen[0]) == vars(new("a"))
     assert kinds[1].seen == [old("a")]
     assert not hasattr(kinds[1].seen[0], "cost")
-    calls = [defer(keeper(kind).take, (kind("a" * 5000),), {}) for kind in (old, new)]
+    sender = calls_of(group.machines[0])
+    calls = [defer(keeper(kind).take, (kind("a" * 5000),), {}, sender) for kind in (old, new)]
     assert [*map(size_of, calls)] == [4096, 4096]
 
 

@@ -84,9 +84,7 @@ def failure_in(answer: bytes) -> MessageFailure | None:
     return None
 
 
-def defer(
-    method: Any, args: tuple[Any, ...], kwargs: dict[str, Any], sender: Calls | None = None
-) -> bytes:
+def defer(method: Any, args: tuple[Any, ...], kwargs: dict[str, Any], sender: Calls) -> bytes:
     """Encode a call of a command as ``[name, positional arguments, keyword arguments]``.
 
     Args:
@@ -105,9 +103,8 @@ def defer(
     if method.is_operation:
         raise ConfigError(f"{method.body.name}() is for operators, and must be called directly")
     args, kwargs, _ = method.convert(machine, args, kwargs, sender)
-    level = FINISHED_LEVEL if sender is None else sender.level
-    pack_one: _PackOne = functools.partial(Body.pack_one, level=level)
-    if sender is not None and sender.is_strict and level >= FINISHED_LEVEL:
+    pack_one: _PackOne = functools.partial(Body.pack_one, level=sender.level)
+    if sender.is_strict and sender.level >= FINISHED_LEVEL:
         pack_one = Body.pack_exactly
     call = encode_value([method.name, *_pack(method, args, kwargs, pack_one)])
     if len(call) > BYTES_MAX:
