@@ -174,8 +174,9 @@ class Bank(Replicated, strict=True):
 def test_a_deferred_call_is_checked_when_it_is_due_and_not_in_the_command():
     local = LocalObject(Bank())
     assert local.call(local.object.later, -5) is None
-    assert "greater than 0" in resolve(local.object, defer(Bank.withdraw, (-5,), {})).text
-    assert "fees[1]" in resolve(local.object, defer(Bank.withdraw, (5, 2, 3), {})).text
+    for args, named in [((-5,), "greater than 0"), ((5, 2, 3), "fees[1]")]:
+        deferred = defer(Bank.withdraw, args, {}, local.object._trioraft)
+        assert named in resolve(local.object, deferred).text
 
 
 def test_check_generates_arguments_that_satisfy_the_constraints():
