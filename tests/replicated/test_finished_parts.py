@@ -2,18 +2,22 @@
 
 import dataclasses
 import re
+from collections import defaultdict
 from decimal import Decimal
 from typing import Annotated
 
+import msgspec
 import numpy as np
 import pydantic
 import pytest
 
 from trioraft import Replicated, WireError, command, query
-from trioraft.objects import Map, StoredValueError
-from trioraft.replicated import CallCodec, calls_of, open_answer
+from trioraft.objects import Map, Queue, StoredValueError
+from trioraft.replicated import CallCodec, calls_of, open_answer, unpack
 from trioraft.replicated._results import encode_result
-from trioraft.replicated.values import ARGUMENT, FINISHED
+from trioraft.replicated.exchange import defer
+from trioraft.replicated.values import ARGUMENT, FINISHED, Copier
+from trioraft.wire import decode_value
 
 from .kit import OneLog, through_bytes
 
@@ -137,6 +141,29 @@ async def test_an_index_of_copies_is_built_again():
     value.index = {"tea": Line("tea", 10)}  # as in the result of a query
     await machine.put(value)
     assert machine.values[0].index["tea"] is machine.values[0].lines[0]
+
+
+def sent(method, value, *, is_strict=False):
+    """Return a packed argument, as a command sends it."""
+    sender = calls_of(Replicated())
+    sender.is_strict = is_strict
+    return decode_value(defer(method, (value,), {}, sender))[1][0]
+
+
+@pytest.mark.parametrize("kind", [InAttribute, InField])
+def test_a_restored_replica_sends_an_indexed_value_as_the_others_do(kind):
+    joined, split = indexed(kind), indexed(kind)
+    split.index = {"tea": Line("tea", 10)}
+    put = type(holder(kind)[0]).put
+    assert sent(put, joined)[0] == ARGUMENT
+    for method in (put, Queue[kind].put):
+        assert sent(method, split) == sent(method, joined)
+
+
+def test_a_strict_command_cannot_send_an_index():
+    for method in (type(holder(InAttribute)[0]).put, Queue[InAttribute].put):
+        with pytest.raises(WireError, match="shares a mutable part.*cached_property"):
+            sent(method, indexed(InAttribute), is_strict=True)
 
 
 async def test_a_restored_root_model_keeps_its_index():
@@ -313,6 +340,37 @@ async def test_no_reader_of_a_map_runs_the_validator_of_a_root_model(annotation,
     await typed.put("a", value)
     RUNS.clear()
     assert (await typed.get("a"), RUNS) == (value, [])
+
+
+async def test_a_strict_command_sends_a_root_model_without_its_validator():
+    value = Measured("a")
+    RUNS.clear()
+    typed, bare = open_map(Measured)
+    await bare.put("a", unpack(sent(Queue[Measured].put, value, is_strict=True)))
+    assert (await typed.get("a"), RUNS) == (value, [])
+
+
+def test_a_copy_of_a_root_model_has_its_own_index():
+    value = indexed(InRoot)
+    value._index = defaultdict(list, value.index)
+    twin = Copier.for_trial().copy(value, "value")
+    assert twin.index["tea"] is twin.lines[0] is not value.lines[0]
+
+
+async def test_a_copy_of_a_root_model_runs_no_constructor_of_its_parts():
+    class Secret(msgspec.Struct):
+        text: str
+
+        def __post_init__(self):
+            self.text = salted(self.text)
+
+    class Secrets(pydantic.RootModel[list]):
+        model_config = pydantic.ConfigDict(arbitrary_types_allowed=True)
+        root: list[Secret]
+
+    machine, _ = holder(Secrets)
+    await machine.put(Secrets([Secret("a")]))
+    assert restored(machine).values[0].root[0].text == "#a"
 
 
 @RULES

@@ -27,6 +27,7 @@ from ..replicated import (
     Command,
     Converter,
     Method,
+    Origin,
     Query,
     Record,
     Replicated,
@@ -93,7 +94,10 @@ class Values:
         try:
             pack(value, path)
         except WireError:
-            return to_shared(converter, value, path, level)
+            origin = (
+                Origin.CALLER if sender is None else Origin.of_command(is_strict=sender.is_strict)
+            )
+            return to_shared(converter, value, path, level, origin)
         # A serializable value is stored as it is, as by an untyped caller, if it can be read back.
         if not converter.is_plain:
             check_shared(converter, value, path, level, validate=not (sender and sender.is_strict))

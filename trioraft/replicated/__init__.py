@@ -135,6 +135,7 @@ from .values import (
     LIBRARY_LEVEL as LIBRARY_LEVEL,
     STORED_DEPTH_MAX as STORED_DEPTH_MAX,
     Converter as Converter,
+    Origin as Origin,
     Record as Record,
     SortedDict as SortedDict,
     Unsupported as Unsupported,

@@ -54,6 +54,7 @@ from .values import (
     Annotations,
     Converter,
     MismatchError,
+    Origin,
     check_depth,
     check_type,
     conform,
@@ -176,12 +177,14 @@ class Body:
             check(packed[name])
         return packed
 
-    def pack_one(self, name: str, value: Any, level: int = FINISHED_LEVEL) -> Any:
+    def pack_one(
+        self, name: str, value: Any, level: int = FINISHED_LEVEL, origin: Origin = Origin.CALLER
+    ) -> Any:
         """Pack and check one argument, as `pack` does, for a group at a feature level."""
         try:
             packed = pack(value, self._where[name])
         except WireError as error:
-            packed = self._pack_typed(name, value, error, level)
+            packed = self._pack_typed(name, value, error, level, origin)
         if name in self.checks:
             self.checks[name](packed)
         return packed
@@ -204,7 +207,8 @@ class Body:
         try:
             pack(value, path)
         except WireError:
-            return [FINISHED, pack_finished(value, converter, path, DEPTH_MAX - 1)]
+            origin = Origin.STRICT_COMMAND
+            return [FINISHED, pack_finished(value, converter, path, DEPTH_MAX - 1, origin)]
         return self.pack_one(name, value)
 
     def convert(self, name: str, value: Any) -> Any:
@@ -339,7 +343,12 @@ class Body:
         return tuple(bound.arguments[name] for name in self.names)
 
     def _pack_typed(
-        self, name: str, value: Any, error: WireError, level: int = FINISHED_LEVEL
+        self,
+        name: str,
+        value: Any,
+        error: WireError,
+        level: int = FINISHED_LEVEL,
+        origin: Origin = Origin.CALLER,
     ) -> Any:
         converter = ANYTHING if self.is_built_in else self.annotations.converter(name, level)
         if (numbers := pack_numbers(value, converter, DEPTH_MAX, level)) is not None:
@@ -356,9 +365,9 @@ class Body:
         try:
             if level >= FINISHED_LEVEL:
                 check_type(value, converter, path)
-                # If a derived attribute cannot be packed, the constructor has to set it again.
+                # The constructor has to make what cannot be packed, and any aliases.
                 with suppress(WireError):
-                    return [FINISHED, pack_finished(value, converter, path, DEPTH_MAX - 1)]
+                    return [FINISHED, pack_finished(value, converter, path, DEPTH_MAX - 1, origin)]
             converter.to_plain(value, path, depth_max=DEPTH_MAX, level=level)  # checks all of it
             packed = pack_typed(
                 value, converter, path, DEPTH_MAX - 1, is_argument=True, level=level

@@ -30,7 +30,7 @@ from .._checking import BYTES_MAX
 from .._converting import convert_call
 from .._methods import Body, Call, Command, Query
 from .._results import is_refusal, is_unknown, open_answer
-from ..values import FINISHED_LEVEL, is_typed, without_defaults
+from ..values import FINISHED_LEVEL, Origin, is_typed, without_defaults
 
 if TYPE_CHECKING:
     from .._calls import Calls
@@ -103,7 +103,7 @@ def defer(method: Any, args: tuple[Any, ...], kwargs: dict[str, Any], sender: Ca
     if method.is_operation:
         raise ConfigError(f"{method.body.name}() is for operators, and must be called directly")
     args, kwargs, _ = method.convert(machine, args, kwargs, sender)
-    pack_one: _PackOne = functools.partial(Body.pack_one, level=sender.level)
+    pack_one: _PackOne = functools.partial(Body.pack_one, level=sender.level, origin=Origin.COMMAND)
     if sender.is_strict and sender.level >= FINISHED_LEVEL:
         pack_one = Body.pack_exactly
     call = encode_value([method.name, *_pack(method, args, kwargs, pack_one)])

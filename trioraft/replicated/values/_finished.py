@@ -33,7 +33,7 @@ _STANDARD: Final = sorted(IMMUTABLE - UNCHANGING, key=lambda kind: kind.__name__
 
 
 def pack_finished(
-    value: Any, converter: Converter, path: str, depth_max: int, origin: Origin = Origin.CALLER
+    value: Any, converter: Converter, path: str, depth_max: int, origin: Origin
 ) -> Any:
     """Pack an argument that has passed `check_type`.
 

@@ -19,7 +19,7 @@ from typing import Any, Final, Self
 from uuid import UUID
 
 from ..._errors import WireError, full_name
-from ._conversion import Anything, Converter, Custom, Instance, Unsupported, converter_for
+from ._conversion import Anything, Converter, Custom, Instance, Root, Unsupported, converter_for
 from ._conversion._pydantic import UNSET, is_model
 from ._instances import is_frozen, read_details, read_fields, rebuild
 from ._limits import STORED_DEPTH_MAX
@@ -121,6 +121,8 @@ class Copier:
             return self._record(value, converter, where, depth)
         if converter is None:
             return self._container(value, where, depth)
+        if isinstance(converter, Root) and converter.kind is type(value):
+            return _RootCopier()._record(value, converter.record, where, depth)
         if isinstance(converter, Custom):
             return copy.deepcopy(value)
         if self._is_exact and isinstance(converter, Anything) and not isinstance(value, Enum):
@@ -185,6 +187,25 @@ class Copier:
             if type(item) not in IMMUTABLE and (twin := self.copy(item, where, depth)) is not item:
                 fields[name], is_same = twin, False
         return is_same
+
+
+class _RootCopier(Copier):
+    """Copies one root model like `deepcopy`, which would run the constructors of structs in it.
+    Its own constructor may have made aliases and unsupported values, and a restore does so too.
+    """
+
+    __slots__ = ()
+
+    def __init__(self) -> None:
+        super().__init__(is_exact=False, rejects_aliases=False)
+        self._copies = {}
+
+    def _copy(self, value: Any, converter: Converter | None, where: str, depth: int) -> Any:
+        if isinstance(converter, Root) and converter.kind is type(value):
+            return self._record(value, converter.record, where, depth)
+        if isinstance(converter, Anything | Custom):
+            return copy.deepcopy(value, self._copies)
+        return super()._copy(value, converter, where, depth)
 
 
 _MUTABLE_CONTAINERS: Final = (dict, StateDict, SortedDict, OrderedDict, Counter, list, set, deque)

@@ -37,9 +37,7 @@ _CHECKSUM: Final = "$finished"
 DERIVED: Final = "$derived"
 
 
-def to_shared(
-    converter: Converter, value: Any, path: str, level: int, origin: Origin = Origin.CALLER
-) -> Any:
+def to_shared(converter: Converter, value: Any, path: str, level: int, origin: Origin) -> Any:
     """Return the stored form of a value, at the feature level that `converter` was made for.
 
     Raises:
