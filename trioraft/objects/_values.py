@@ -22,7 +22,7 @@ from typing import Any, ClassVar, Final, TypeVar, cast
 from .._errors import WireError, repr_of
 from ..group import in_thread, is_large
 from ..replicated import (
-    LIBRARY_LEVEL,
+    FINISHED_LEVEL,
     Calls,
     Command,
     Converter,
@@ -64,7 +64,7 @@ class Values:
 
     @functools.cached_property
     def _converter(self) -> Converter | None:
-        return self._read(LIBRARY_LEVEL)
+        return self._read(FINISHED_LEVEL)
 
     @functools.cached_property
     def _older_converter(self) -> Converter | None:
@@ -87,8 +87,8 @@ class Values:
         Raises:
             WireError: it does not fit the type.
         """
-        level = LIBRARY_LEVEL if sender is None else sender.level
-        converter = self._converter if level >= LIBRARY_LEVEL else self._older_converter
+        level = FINISHED_LEVEL if sender is None else sender.level
+        converter = self._converter if level >= FINISHED_LEVEL else self._older_converter
         if converter is None:
             return value
         try:

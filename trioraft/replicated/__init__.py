@@ -132,7 +132,6 @@ from .values import (
     DEPTH_MAX as DEPTH_MAX,
     FINISHED as FINISHED,
     FINISHED_LEVEL as FINISHED_LEVEL,
-    LIBRARY_LEVEL as LIBRARY_LEVEL,
     STORED_DEPTH_MAX as STORED_DEPTH_MAX,
     Converter as Converter,
     Origin as Origin,

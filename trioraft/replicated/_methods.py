@@ -48,7 +48,6 @@ from .values import (
     DEPTH_MAX,
     FINISHED,
     FINISHED_LEVEL,
-    LIBRARY_LEVEL,
     TYPED_LEVEL,
     UNCHANGING,
     Annotations,
@@ -314,7 +313,7 @@ class Body:
             return arguments
         repacked = dict(arguments)
         for name, packed in arguments.items():
-            is_new = is_typed(packed) and self.annotations.converter(name).has_library_types
+            is_new = is_typed(packed) and self.annotations.converter(name).has_external_types
             if is_finished(packed) or is_new:
                 purpose = "state" if is_finished(packed) else "argument"
                 value = self._unpack_foreign(name, packed, purpose)
@@ -380,7 +379,7 @@ class Body:
         """Return what this body returned as its caller would get it, or raise `WireError`."""
         return copy_result(value, self)
 
-    def check_packed(self, arguments: dict[str, Any], level: int = LIBRARY_LEVEL) -> None:
+    def check_packed(self, arguments: dict[str, Any], level: int = FINISHED_LEVEL) -> None:
         """Validate arguments packed by a client, which may be an older or a foreign implementation.
 
         Raises:
@@ -404,7 +403,7 @@ class Body:
             check(arguments[name])
 
     def _unpack_foreign(
-        self, name: str, packed: Any, purpose: str, level: int = LIBRARY_LEVEL
+        self, name: str, packed: Any, purpose: str, level: int = FINISHED_LEVEL
     ) -> Any:
         """Like `unpack_one`, but raises only `MismatchError` and `WireError`."""
         try:
@@ -424,7 +423,7 @@ class Body:
         return arguments.keys() == self._where.keys()
 
     def unpack_one(
-        self, name: str, packed: Any, purpose: str = "argument", level: int = LIBRARY_LEVEL
+        self, name: str, packed: Any, purpose: str = "argument", level: int = FINISHED_LEVEL
     ) -> Any:
         """Reverse `pack_one`. `unpack_typed` describes the purpose and the errors."""
         if not is_typed(packed):

@@ -46,7 +46,7 @@ from ..wire import decode_value, encode_value
 from .values import (
     ANYTHING,
     DEPTH_MAX,
-    LIBRARY_LEVEL,
+    FINISHED_LEVEL,
     RESULT,
     STORED_DEPTH_MAX,
     MismatchError,
@@ -124,7 +124,7 @@ def encode_result(
     method: str,
     depth_max: int = STORED_DEPTH_MAX,
     body: Body | None = None,
-    level: int = LIBRARY_LEVEL,
+    level: int = FINISHED_LEVEL,
 ) -> bytes:
     """Encode the return value of a method body.
 
@@ -143,7 +143,7 @@ def encode_result(
 
 
 def _pack_result(
-    value: Any, method: str, depth_max: int, body: Body | None, level: int = LIBRARY_LEVEL
+    value: Any, method: str, depth_max: int, body: Body | None, level: int = FINISHED_LEVEL
 ) -> list[Any]:
     where = f"the result of {method}()"
     try:

@@ -28,7 +28,7 @@ from ._bytecode import assigned_in
 from .values import (
     ANYTHING,
     ARRAY,
-    LIBRARY_LEVEL,
+    FINISHED_LEVEL,
     LIST,
     MAP,
     PAIRS,
@@ -174,7 +174,7 @@ class _Attribute:
             converter = self._converter
             if converter is ANYTHING and self._level < TYPED_LEVEL:
                 raise  # the text may become the result of a migration
-            has_numbers = self._level >= LIBRARY_LEVEL and without_numpy(value) is not value
+            has_numbers = self._level >= FINISHED_LEVEL and without_numpy(value) is not value
             if converter is ANYTHING and not has_numbers:
                 raise with_advice(error, f"annotate {self._name!r} in the class body") from None
         packed = self._packer.pack_at(
@@ -214,7 +214,7 @@ def pack_attributes(attributes: dict[str, Any], kind: type) -> dict[str, Any]:
         WireError: an attribute cannot be stored. The message names it.
     """
     return {
-        name: _Attribute(name, kind.__name__, kind, LIBRARY_LEVEL).pack(value)
+        name: _Attribute(name, kind.__name__, kind, FINISHED_LEVEL).pack(value)
         for name, value in attributes.items()
     }
 
@@ -379,7 +379,7 @@ def digest_attributes(
     breather = GilYielder()
     digests = {}
     for name, value in frozen.items():
-        attribute = _Attribute(name, owner, kind, LIBRARY_LEVEL, is_digest=True)
+        attribute = _Attribute(name, owner, kind, FINISHED_LEVEL, is_digest=True)
         digests[name] = _digest(value, attribute, breather, (started or {}).get(name))
     return digests
 

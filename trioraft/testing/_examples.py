@@ -102,7 +102,7 @@ def draw(converter: Converter, rng: random.Random, depth: int = 0) -> Any:
         case Custom():
             stored = converter.stored
             return _accepted(converter, lambda: converter._decode(draw(stored, rng, depth + 1)))
-    if converter.is_of_library:
+    if converter.is_external:
         (form,) = converter.forms
         plain = rng.choice(_ADDRESSES.get(converter.name) or _POOLS[form])
         if form is int:

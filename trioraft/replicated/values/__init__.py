@@ -64,7 +64,7 @@ from ._freezing import (
 )
 from ._limits import (
     DEPTH_MAX as DEPTH_MAX,
-    LIBRARY_LEVEL as LIBRARY_LEVEL,
+    FINISHED_LEVEL as FINISHED_LEVEL,
     STORED_DEPTH_MAX as STORED_DEPTH_MAX,
     limits_at as limits_at,
 )
@@ -76,7 +76,6 @@ from ._shared import (
 from ._typed import (
     ARGUMENT as ARGUMENT,
     FINISHED as FINISHED,
-    FINISHED_LEVEL as FINISHED_LEVEL,
     PAIRS as PAIRS,
     TYPED_LEVEL as TYPED_LEVEL,
     MismatchError as MismatchError,

@@ -27,7 +27,7 @@ from ._conversion import (
     Union,
     converter_for,
 )
-from ._limits import LIBRARY_LEVEL
+from ._limits import FINISHED_LEVEL
 
 RESULT: Final = "return"
 """The name of a function's result among its annotations."""
@@ -47,9 +47,9 @@ class Annotations:
         """The annotations by name, as they were written."""
         return annotations_of(self._owner)
 
-    def converter(self, name: str, level: int = LIBRARY_LEVEL) -> Converter:
+    def converter(self, name: str, level: int = FINISHED_LEVEL) -> Converter:
         """Return the converter for a parameter, `RESULT` or attribute; see `converter_for`."""
-        key = name, level >= LIBRARY_LEVEL
+        key = name, level >= FINISHED_LEVEL
         if (found := self._converters.get(key)) is None:
             found = self._converters[key] = self._read(name, level)
         return found
@@ -71,7 +71,7 @@ class Annotations:
         return converter_for(annotation, {**module, **self._locals}, level)
 
 
-def attribute_converter(kind: type | None, name: str, level: int = LIBRARY_LEVEL) -> Converter:
+def attribute_converter(kind: type | None, name: str, level: int = FINISHED_LEVEL) -> Converter:
     """Return the converter for a state attribute of a class."""
     for each in _of_bases(kind):
         if name in each.declared:

@@ -24,7 +24,7 @@ from ._conversion import ANYTHING, Converter, Instance, MisfitError, Root, conve
 from ._conversion._converter import Walk, sort_key
 from ._freezing import IMMUTABLE
 from ._instances import Trusting
-from ._limits import DEPTH_MAX, LIBRARY_LEVEL, STORED_DEPTH_MAX
+from ._limits import DEPTH_MAX, FINISHED_LEVEL, STORED_DEPTH_MAX
 from ._typed import Packer, UnknownError, Unpacker, detail_converter
 from ._values import UNCHANGING
 
@@ -61,7 +61,7 @@ def unpack_finished(packed: Any, converter: Converter, path: str) -> Any:
 
 def pack_result(value: Any, converter: Converter, path: str, depth_max: int, level: int) -> Any:
     """Pack a return value. The errors are those of `pack_typed`."""
-    kind = _ResultPacker if level >= LIBRARY_LEVEL else Packer
+    kind = _ResultPacker if level >= FINISHED_LEVEL else Packer
     return kind(depth_max, level=level).pack_at(value, place_of(converter), path)
 
 
@@ -72,7 +72,7 @@ def unpack_result(packed: Any, converter: Converter, path: str) -> Any:
 
 def state_packer(level: int, *, is_digest: bool) -> Packer:
     """Return the packer for the attributes of an object."""
-    kind = _DigestPacker if is_digest else _StatePacker if level >= LIBRARY_LEVEL else Packer
+    kind = _DigestPacker if is_digest else _StatePacker if level >= FINISHED_LEVEL else Packer
     return kind(STORED_DEPTH_MAX, is_digest=is_digest, is_state=True, level=level)
 
 

@@ -30,7 +30,7 @@ from ._conversion._converter import ITEMS_MAX, Walk
 from ._conversion._records import DEFAULTS, MISSING, TAG
 from ._finished import check_aliases, pack_derived, root_fields, unpack_derived
 from ._instances import Trusting, rebuild, rebuild_plain
-from ._limits import DEPTH_MAX, LIBRARY_LEVEL, STORED_DEPTH_MAX
+from ._limits import DEPTH_MAX, FINISHED_LEVEL, STORED_DEPTH_MAX
 from ._values import SortedDict
 
 _CHECKSUM: Final = "$finished"
@@ -48,7 +48,7 @@ def to_shared(converter: Converter, value: Any, path: str, level: int, origin: O
         walks = [kind(DEPTH_MAX, ITEMS_MAX, level) for kind in kinds for _ in range(2)]
         return _convert(converter.encode, value, path, walks)
 
-    if level < LIBRARY_LEVEL or not _has_validators(converter):
+    if level < FINISHED_LEVEL or not _has_validators(converter):
         return write(Walk)
     # The form without additions is for what only that can hold, such as a value at the depth limit.
     if origin is Origin.STRICT_COMMAND:
@@ -88,7 +88,7 @@ def check_shared(
     Raises:
         ConversionError: it cannot.
     """
-    kind = Walk if level < LIBRARY_LEVEL else _Finishing if validate else Trusting
+    kind = Walk if level < FINISHED_LEVEL else _Finishing if validate else Trusting
     walks = [kind(STORED_DEPTH_MAX, ITEMS_MAX, level) for _ in range(2)]
     _convert(converter.decode, plain, path, walks)
 

@@ -45,14 +45,11 @@ from ._conversion import (
 )
 from ._conversion._converter import Walk, show
 from ._instances import construct, note_missing, read_details, read_fields, rebuild
-from ._limits import LIBRARY_LEVEL, STORED_DEPTH_MAX
+from ._limits import FINISHED_LEVEL, STORED_DEPTH_MAX
 from ._values import LIST, SORTED, TUPLE, SortedDict, StateDict, is_scalar, pack, unpack
 
 TYPED_LEVEL: Final = 2
 """The feature level that introduced typed values."""
-
-FINISHED_LEVEL: Final = 5
-"""The feature level that introduced finished values; see `_finished`."""
 
 ARGUMENT: Final = 3
 """Tags a whole argument that has typed parts, ``[3, packed]``, so that others cost nothing more.
@@ -99,7 +96,7 @@ def pack_typed(
     depth_max: int = STORED_DEPTH_MAX,
     *,
     is_argument: bool = False,
-    level: int = LIBRARY_LEVEL,
+    level: int = FINISHED_LEVEL,
 ) -> Any:
     """Return a CBOR-encodable copy of a value, at the feature level that `converter` was made for.
 
@@ -114,9 +111,9 @@ def pack_numbers(value: Any, converter: Converter, depth_max: int, level: int) -
     """Like `pack`, for a value that is serializable once Python's scalars replace numpy's. Return
     None for any other value, and if the annotation names a numpy type.
     """
-    if level < LIBRARY_LEVEL or (plain := without_numpy(value)) is value:
+    if level < FINISHED_LEVEL or (plain := without_numpy(value)) is value:
         return None
-    if any(each.is_of_library and each.name.startswith(NUMPY) for each in converter.reachable()):
+    if any(each.is_external and each.name.startswith(NUMPY) for each in converter.reachable()):
         return None
     try:
         return pack(plain, "", depth_max)
@@ -134,7 +131,7 @@ class Packer:
         is_argument: bool = False,
         is_digest: bool = False,
         is_state: bool = False,
-        level: int = LIBRARY_LEVEL,
+        level: int = FINISHED_LEVEL,
     ):
         """
         Args:
@@ -267,7 +264,7 @@ class Packer:
             if self._is_digest:
                 return [LEAF, packed]
             return [LEAF, label if len(place.leaves) == 1 else _CHOSEN + label, packed]
-        if self._level >= LIBRARY_LEVEL and (scalar := python_scalar(value)) is not value:
+        if self._level >= FINISHED_LEVEL and (scalar := python_scalar(value)) is not value:
             kind: Any = type(value)
             exact = library_converter(kind) if self._is_state else None
             return scalar if exact is None else [LEAF, _CHOSEN + exact.name, scalar]

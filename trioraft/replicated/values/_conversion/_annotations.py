@@ -20,7 +20,7 @@ import attrs
 
 from ...._errors import ConfigError, explain
 from ...._platform import annotations_of
-from .._limits import LIBRARY_LEVEL
+from .._limits import FINISHED_LEVEL
 from .._values import SortedDict
 from ._containers import Entries, FixedTuple, Items, Members, SortedEntries
 from ._converter import ANYTHING, NONE, SCALARS, Converter, Unsupported
@@ -63,7 +63,7 @@ _WRAPPERS: Final = {"Annotated", "Final", "ClassVar", "Required", "NotRequired",
 """Constructs that stand for their first argument, whether from `typing` or `typing_extensions`."""
 
 _registered: Final[dict[tuple[type, bool], Converter]] = {}
-"""By class, and by whether library types are supported."""
+"""By class, and by whether external types are supported."""
 
 
 def register_type(
@@ -96,7 +96,7 @@ def register_type(
         raise ConfigError(f"{kind.__name__} cannot be stored as itself: name a type such as str")
     if not all(map(callable, (encode, decode))):
         raise ConfigError("encode and decode must be functions of one argument")
-    for level in (0, LIBRARY_LEVEL):
+    for level in (0, FINISHED_LEVEL):
         stored = partial(converter_for, stored_as, level=level)
         _registered[kind, level > 0] = Custom(kind.__name__, kind, stored, encode, decode)
     _cached.cache_clear()
@@ -104,7 +104,7 @@ def register_type(
 
 
 def converter_for(
-    annotation: Any, namespace: Mapping[str, Any] | None = None, level: int = LIBRARY_LEVEL
+    annotation: Any, namespace: Mapping[str, Any] | None = None, level: int = FINISHED_LEVEL
 ) -> Converter:
     """Return the converter for an annotation.
 
@@ -113,7 +113,7 @@ def converter_for(
             resolved in its own module. Results are cached only without a namespace.
         level: the feature level that values are packed for. The default reads those of all levels.
     """
-    libraries = level >= LIBRARY_LEVEL
+    libraries = level >= FINISHED_LEVEL
     if namespace is None:
         try:
             hash(annotation)

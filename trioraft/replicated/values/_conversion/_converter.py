@@ -8,7 +8,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from ...._errors import WireError, explain
-from .._limits import LIBRARY_LEVEL, STORED_DEPTH_MAX
+from .._limits import FINISHED_LEVEL, STORED_DEPTH_MAX
 from .._values import StateDict
 from ._numpy import python_scalar
 
@@ -71,7 +71,7 @@ class Walk:
         "marks_defaults",
     )
 
-    def __init__(self, depth_max: int, items_max: int | None, level: int = LIBRARY_LEVEL) -> None:
+    def __init__(self, depth_max: int, items_max: int | None, level: int = FINISHED_LEVEL) -> None:
         self.depth_max, self.items_max, self.items = depth_max, items_max, 0
         self.level = level
         self.marks_defaults = False
@@ -81,7 +81,7 @@ class Walk:
         have their defaults.
         """
         self.is_loose = False
-        """Whether a field keeps a serializable value that is not of its library type; see
+        """Whether a field keeps a serializable value that is not of its external type; see
         `Record.convert_fields`.
         """
         self.is_verifying = False
@@ -102,7 +102,7 @@ class Walk:
 
     def scalar(self, value: Any) -> Any:
         """Return the Python scalar that stands for a value, or else the value itself."""
-        return python_scalar(value) if self.level >= LIBRARY_LEVEL else value
+        return python_scalar(value) if self.level >= FINISHED_LEVEL else value
 
     def finish(self, record: Instance, value: Any, depth: int) -> Any:
         """Return the form of a record that `restore` reads, or else `dataclasses.MISSING`."""
@@ -138,7 +138,7 @@ class Converter:
     """The types that the plain form can have at its top level."""
     changes_values = True
     """Whether a value differs from its plain form, leaving aside the values inside it."""
-    is_of_library = False
+    is_external = False
     """Whether it is one of `_libraries`."""
 
     def to_plain(
@@ -148,7 +148,7 @@ class Converter:
         *,
         depth_max: int = STORED_DEPTH_MAX,
         items_max: int | None = ITEMS_MAX,
-        level: int = LIBRARY_LEVEL,
+        level: int = FINISHED_LEVEL,
     ) -> Any:
         """Return the plain form of a value, at the feature level that this converter was made for.
 
@@ -186,14 +186,14 @@ class Converter:
         return not any(each.changes_values for each in self.reachable())
 
     @cached_property
-    def has_library_types(self) -> bool:
-        """Whether a value that fits can have a part that needs `LIBRARY_LEVEL`."""
-        return any(each.is_of_library for each in self.reachable())
+    def has_external_types(self) -> bool:
+        """Whether a value that fits can have a part that needs `FINISHED_LEVEL`."""
+        return any(each.is_external for each in self.reachable())
 
     @cached_property
     def has_secrets(self) -> bool:
         """Whether messages must not show a plain form."""
-        return any(each.is_of_library and each.name in SECRETS for each in self.reachable())
+        return any(each.is_external and each.name in SECRETS for each in self.reachable())
 
     def reachable(self) -> Iterator[Converter]:
         """Yield this converter and all that it uses, each once."""

@@ -1,6 +1,6 @@
 """Converters for paths, IP addresses, pydantic's secrets and numpy's scalars.
 
-No module is imported for them: whoever has such a class has done that. They need `LIBRARY_LEVEL`.
+No module is imported for them: whoever has such a class has done that. They need `FINISHED_LEVEL`.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def _is_in(module: str, kind: type) -> bool:
 class _Path(Text):
     """A path, with forward slashes on every operating system."""
 
-    is_of_library = True
+    is_external = True
 
     def __init__(self, kind: Any) -> None:
         super().__init__(type(kind()), "data/report.txt")  # `Path()` is of a subclass
@@ -81,7 +81,7 @@ class _Path(Text):
 class _Address(Text):
     """An address, an interface or a network."""
 
-    is_of_library = True
+    is_external = True
 
     def format(self, value: Any) -> str:
         # Only newer versions of Python write a mapped IPv4 address with dots.
@@ -103,7 +103,7 @@ def _dotted(groups: re.Match[str]) -> str:
 class _Secret(Converter):
     """The plain form is the secret itself, so no error has it."""
 
-    is_of_library = True
+    is_external = True
 
     def __init__(self, kind: Any) -> None:
         self.kind, self.name = kind, kind.__name__
@@ -126,7 +126,7 @@ class _Secret(Converter):
 class _NumpyScalar(Converter):
     """A numpy scalar that comes back as its own type."""
 
-    is_of_library = True
+    is_external = True
 
     def __init__(self, kind: Any) -> None:
         self.kind, self._python_type = kind, python_type(kind)

@@ -123,7 +123,7 @@ class Record(Converter):
             except MisfitError as misfit:
                 # Released programs could have any serializable value in such a field, for example
                 # the default in `path: Path = None`, because its type was not checked.
-                if converter.has_library_types and (walk.is_loose or self.is_loose(encode=encode)):
+                if converter.has_external_types and (walk.is_loose or self.is_loose(encode=encode)):
                     with suppress(MisfitError):
                         done[name] = ANYTHING.encode(value, depth, walk)
                         continue

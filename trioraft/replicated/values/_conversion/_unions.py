@@ -174,7 +174,7 @@ class Union(Converter):
     def _may_be_secret(self, value: Any) -> bool:
         """Whether the error of another member would show what was meant as a secret."""
         return type(value) in SCALARS and any(
-            member.is_of_library and member.has_secrets for member in self.members
+            member.is_external and member.has_secrets for member in self.members
         )
 
 
