@@ -11,6 +11,7 @@ import trio
 import trioraft
 from tests.manager.cluster import Journal
 from tests.manager.test_code_versions import shop
+from tests.manager.test_strict_groups import New, Old
 from trioraft.cli._parsers._groups import parse_size
 from trioraft.objects import Map
 
@@ -20,10 +21,10 @@ FAST = trioraft.MultiRaftConfig(heartbeat_interval=0.05, election_timeout=0.5)
 
 
 @asynccontextmanager
-async def node(base, node_id, version):
+async def node(base, node_id, version, kind=None):
     """Run one of three nodes, with a plain state machine in group 1 and a `Shop` in group 2."""
     addresses = {each: f"unix:{base}/{each}.sock" for each in (1, 2, 3)}
-    kind = shop(version)
+    kind = kind or shop(version)
     async with trioraft.open_manager(
         node_id=node_id,
         cluster_id="test",
@@ -78,6 +79,26 @@ async def test_a_rolling_upgrade(tmp_path):
                         ],
                     )
                     await three.get_group(placed.id).machine.reset()
+
+
+async def test_upgrade_makes_a_group_strict(tmp_path):
+    async def pay_nobody():
+        ran = await cli(tmp_path, "call", "2", "pay", "nobody")
+        assert (ran.code, "KeyError" in ran.err) == (1, True)
+        return "changes stay" in ran.err, (await cli(tmp_path, "call", "2", "total")).out.strip()
+
+    with trio.fail_after(100):
+        async with AsyncExitStack() as stack:
+            for node_id in (1, 2, 3):
+                await stack.enter_async_context(node(tmp_path, node_id, 1, Old))
+            assert await pay_nobody() == (True, "99")
+        async with AsyncExitStack() as stack:
+            for node_id in (1, 2, 3):
+                await stack.enter_async_context(node(tmp_path, node_id, 1, New))
+            assert await pay_nobody() == (True, "98")
+            assert "made strict, at version 1" in (await cli(tmp_path, "upgrade", "2")).out
+            assert await pay_nobody() == (False, "98")
+            assert "already at version 1" in (await cli(tmp_path, "upgrade", "2")).out
 
 
 async def test_a_quota_is_set_shown_and_removed(tmp_path):

@@ -9,11 +9,12 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from .._errors import VersionError, WireError, repr_of
+from .._errors import CommandFailedError, VersionError, WireError, repr_of
 from .._platform import signature_of
 from ._large import in_thread_if_long
 from ._methods import LIBRARY_PREFIX, Body, Call, Query, fields_in_code
 from ._results import encode_result, encode_unknown, is_unknown, open_answer
+from ._strict import changes_stay, keeps_changes
 from .values import TYPED_LEVEL, is_typed, pack, unpack
 
 if TYPE_CHECKING:
@@ -62,7 +63,13 @@ async def call_by_name(
             await calls.caller.check_fields(group, arguments, prepared["fields"], method)
         answer = await calls.caller.submit(group, Call(name, prepared["version"], arguments))
     size = len(answer) if isinstance(answer, bytes) else 0
-    return await in_thread_if_long(size, partial(open_answer, answer, declared, method, group.id))
+    opening = partial(open_answer, answer, declared, method, group.id)
+    try:
+        return await in_thread_if_long(size, opening)
+    except CommandFailedError as error:
+        if advice := prepared.get("advice"):
+            error.args = (f"{error} ({advice})",)
+        raise
 
 
 def prepare(machine: Replicated, request: dict[str, Any]) -> bytes:
@@ -105,6 +112,10 @@ def prepare(machine: Replicated, request: dict[str, Any]) -> bytes:
         "feature_level": max(method.feature_level, TYPED_LEVEL if has_typed else 0),
         "fields": fields_in_code(type(machine)) if has_typed else {},
     }
+    calls = machine._trioraft
+    becomes_strict = calls.lacks_strictness and calls.is_new
+    if keeps_changes(machine, body) and not (calls.is_strict or becomes_strict):
+        prepared["advice"] = changes_stay(machine)
     return encode_result(prepared, PREPARE)
 
 

@@ -43,7 +43,7 @@ from ._methods import (
     has_typed,
 )
 from ._results import Outcome, is_unknown, is_waiting, lock_in, open_answer, version_of
-from ._strict import STRICT_CALL, STRICT_LEVEL, keeps_changes
+from ._strict import STRICT_CALL, STRICT_LEVEL, changes_stay, keeps_changes
 from ._waiting import Rounds
 from .exchange import read_after, run_in_line
 from .values import FINISHED_LEVEL, TYPED_LEVEL, pack
@@ -182,7 +182,7 @@ class ObjectCaller:
         except CommandFailedError as error:
             await self._mention_upgrade(error, group)
             if keeps_changes(self._machine, body):
-                await self.mention_changes(error, group)
+                await self._mention_changes(error, group)
             raise
 
     async def pack_command(
@@ -365,7 +365,7 @@ class ObjectCaller:
             )
             error.args = (f"{error} ({hint})",)
 
-    async def mention_changes(self, error: CommandFailedError, group: ObjectGroup) -> None:
+    async def _mention_changes(self, error: CommandFailedError, group: ObjectGroup) -> None:
         """Add to the error of a command that it was not undone, unless the group is strict."""
         if self._calls.is_strict:
             return
@@ -373,9 +373,7 @@ class ObjectCaller:
         with trio.move_on_after(_LEVEL_CHECKS * _LEVEL_INTERVAL), suppress(RaftError):
             await group.read_barrier()
         if not self._calls.is_strict:
-            fix = "" if self._calls.lacks_strictness else "add strict=True to the class, and "
-            text = f"its earlier changes stay; to have them undone, {fix}call upgrade()"
-            error.args = (f"{error} ({text})",)
+            error.args = (f"{error} ({changes_stay(self._machine)})",)
 
     async def submit(self, group: ObjectGroup, call: Call) -> bytes:
         """Apply a command exactly once, and return its encoded result.

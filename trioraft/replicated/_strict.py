@@ -96,6 +96,12 @@ def keeps_changes(machine: Replicated, body: Body) -> bool:
     return not (is_stored or body.is_built_in)
 
 
+def changes_stay(machine: Replicated) -> str:
+    """Return what the error of a command adds in a group that is not strict."""
+    fix = "" if machine._trioraft_is_strict else "add strict=True to the class, and "
+    return f"its earlier changes stay; to undo those of later failures, {fix}call upgrade()"
+
+
 def begin_journal(machine: Replicated) -> None:
     """Make a replica strict. Its state must have no aliases, as after `__init__` or a restore."""
     calls = machine._trioraft
