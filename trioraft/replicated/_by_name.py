@@ -15,7 +15,8 @@ from ._large import in_thread_if_long
 from ._methods import LIBRARY_PREFIX, Body, Call, Query, fields_in_code
 from ._results import encode_result, encode_unknown, is_unknown, open_answer
 from ._strict import changes_stay, keeps_changes
-from .values import TYPED_LEVEL, is_typed, pack, unpack
+from .values import TYPED_LEVEL, conform, is_typed, pack, unpack
+from .values._field_aliases import has_field_aliases
 
 if TYPE_CHECKING:
     from ._replicated import Replicated
@@ -123,5 +124,9 @@ def _convert(body: Body, args: Any, kwargs: Any, level: int) -> dict[str, Any]:
     bound = signature_of(body.function).bind(None, *args, **kwargs)
     for name in bound.arguments.keys() & body.names:
         converter, plain = body.annotations.converter(name, level), bound.arguments[name]
-        bound.arguments[name] = converter.from_plain(plain, f"{body.name}(): {name}")
+        path = f"{body.name}(): {name}"
+        if has_field_aliases(converter):
+            bound.arguments[name] = conform(plain, converter, path)
+        else:
+            bound.arguments[name] = converter.from_plain(plain, path)
     return body.pack(bound.args[1:], bound.kwargs)

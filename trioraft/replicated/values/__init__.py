@@ -10,6 +10,7 @@ Modules:
 - `_finished`: packing of values whose validators must not run again.
 - `_aliases`: finds the values that only their constructors can rebuild.
 - `_conforming`: makes the arguments for a strict group match their annotations.
+- `_field_aliases`: lets those arguments name the fields of a model by their aliases.
 - `_shared`: the stored form of the values of typed collections.
 - `_conversion`: reads annotations, and converts between values and their plain form.
 - `_freezing`: point-in-time copies of the state.

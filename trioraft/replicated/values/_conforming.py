@@ -25,11 +25,13 @@ from ._conversion import (
     FixedTuple,
     Items,
     MisfitError,
+    Model,
     Record,
     Union,
 )
 from ._conversion._converter import ITEMS_MAX, SCALARS, Walk
 from ._conversion._scalars import Primitive
+from ._field_aliases import aliases_of, by_field_name
 from ._limits import DEPTH_MAX
 from ._values import SortedDict
 
@@ -156,6 +158,8 @@ def _variant_of(converter: Converter) -> Converter:
             )
             for name, field in variant.fields.items()
         }
+        if isinstance(converter, Model) and (aliases := aliases_of(converter)):
+            vars(variant)["untagged"] = partial(by_field_name, converter, aliases)
         if hasattr(variant, "parameters"):
             vars(variant)["construct"] = partial(_construct, converter)
     return variant
