@@ -486,6 +486,20 @@ def test_an_old_trial_replays_as_it_ran(level, balance):
     assert machine.tree["a"].balance == balance
 
 
+def test_a_view_does_not_split_an_index_of_records():
+    @dataclass
+    class Ledger:
+        accounts: list[Account]
+
+        def __post_init__(self):
+            self.by_balance = {each.balance: each for each in self.accounts}
+
+    machine = Plain()
+    machine.ledger = Ledger([Account(1)])
+    with pytest.raises(WireError, match=r"'ledger'.* twice"):
+        machine.snapshot()
+
+
 def test_a_view_shares_the_values_of_a_built_in_type():
     class Tagged(Map):
         def __init__(self):

@@ -31,7 +31,9 @@ async def run(options: Namespace) -> int:
                 "class": getattr(error, "class_name", type(error).__name__),
                 "text": getattr(error, "text", str(error)),
             }
-            print_error(f"{options.method}() raised {failure['class']}: {failure['text']}", error)
+            text = f"{options.method}() raised {failure['class']}: {failure['text']}"
+            notes = "".join(f" ({note})" for note in getattr(error, "__notes__", ()))
+            print_error(text + notes, error)
             return finish(options, {"result": None, "error": failure}, [], EXIT_PROBLEM)
     if result is not None and not options.json:
         print_value(result)

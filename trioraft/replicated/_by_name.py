@@ -15,8 +15,7 @@ from ._large import in_thread_if_long
 from ._methods import LIBRARY_PREFIX, Body, Call, Query, fields_in_code
 from ._results import encode_result, encode_unknown, is_unknown, open_answer
 from ._strict import changes_stay, keeps_changes
-from .values import TYPED_LEVEL, conform, is_typed, pack, unpack
-from .values._field_aliases import has_field_aliases
+from .values import TYPED_LEVEL, conform, has_field_aliases, is_typed, pack, unpack
 
 if TYPE_CHECKING:
     from ._replicated import Replicated
@@ -69,7 +68,7 @@ async def call_by_name(
         return await in_thread_if_long(size, opening)
     except CommandFailedError as error:
         if advice := prepared.get("advice"):
-            error.args = (f"{error} ({advice})",)
+            error.add_note(advice)
         raise
 
 

@@ -49,6 +49,7 @@ from ._conversion import (
     register_type as register_type,
     without_numpy as without_numpy,
 )
+from ._field_aliases import has_field_aliases as has_field_aliases
 from ._finished import (
     pack_finished as pack_finished,
     pack_result as pack_result,

@@ -2,7 +2,8 @@
 
 A mutable value must not be referenced twice. A restored replica would have two independent copies,
 and would diverge. Outside strict groups, that is not checked for *hidden* values: those in a
-`SortedDict`, members of sets, and keys. Programs may share them as long as they never change them.
+`SortedDict`, members of sets, keys, and derived attributes. Programs may share them as long as they
+never change them.
 """
 
 from __future__ import annotations
@@ -19,11 +20,20 @@ from typing import Any, Final, Self
 from uuid import UUID
 
 from ..._errors import WireError, full_name
-from ._conversion import Anything, Converter, Custom, Instance, Root, Unsupported, converter_for
+from ._conversion import (
+    ANYTHING,
+    Anything,
+    Converter,
+    Custom,
+    Instance,
+    Root,
+    Unsupported,
+    converter_for,
+)
 from ._conversion._pydantic import UNSET, is_model
 from ._instances import is_frozen, read_details, read_fields, rebuild
 from ._limits import STORED_DEPTH_MAX
-from ._values import UNCHANGING, SortedDict, StateDict
+from ._values import UNCHANGING, SortedDict, StateDict, pack
 
 IMMUTABLE: Final = UNCHANGING | {Decimal, UUID, date, datetime, time, timedelta}
 """Common types whose values need no copy."""
@@ -173,12 +183,25 @@ class Copier:
         if details:
             unset = {UNSET: details.pop(UNSET)} if UNSET in details else {}  # a temporary list
             for name, item in details.items():
-                details[name] = (self._hidden or self.shallow()).copy(item, where, depth)
+                details[name] = self._for_detail(record, name, item).copy(item, where, depth)
                 is_same &= details[name] is item
             details |= unset
         return (
             value if is_same and not _nature(record.kind)[1] else rebuild(record, fields, details)
         )
+
+    def _for_detail(self, record: Instance, name: str, item: Any) -> Copier:
+        """Return the copier for an attribute of a record that is not a field."""
+        if self._hidden is None:
+            return self.shallow()
+        if self._hidden is not self and record.hints.converter(name) is ANYTHING:
+            try:
+                pack(item, "", STORED_DEPTH_MAX)
+            except WireError:
+                # No earlier release could store it, so no program relies on an alias in it, such
+                # as an index of the records in a field.
+                return self
+        return self._hidden
 
     def _copy_values(self, fields: dict[str, Any], where: str, depth: int) -> bool:
         """Replace the values by their copies, and return whether none has changed."""
