@@ -21,6 +21,7 @@ from trioraft.manager.service import _converter
 from trioraft.objects import Map
 from trioraft.replicated import (
     _atomic,
+    _body,
     _caller,
     _calls,
     _checking,
@@ -149,8 +150,8 @@ def spying(*functions, gate=None):
 
 
 WALKS = (
-    *((_methods, name) for name in ("pack", "unpack", "encode_value", "decode_value")),
-    (_methods, "check_depth"),
+    *((_body, name) for name in ("pack", "unpack", "check_depth")),
+    *((_methods, name) for name in ("encode_value", "decode_value")),
     (_values, "logical_size"),
     (_calls, "encode_result"),
     (_calls, "copy_or_encode"),
@@ -215,7 +216,7 @@ async def test_other_groups_continue_and_later_commands_wait():
     async with two_nodes(Stock, Account, Account) as world:
         stock, _, account = world.objects  # groups 1 and 3 share a node
         await stock.fill(1)
-        for walk in ((_methods, "pack"), (_methods, "check_depth"), (_methods, "unpack")):
+        for walk in ((_body, "pack"), (_body, "check_depth"), (_body, "unpack")):
             BODIES.clear()
             with spying(walk, gate=(gate := Gate())):
                 stored = world.start(stock.store, ROWS)
@@ -248,7 +249,7 @@ async def test_large_results_and_query_arguments_leave_the_loop_and_bodies_do_no
 
 async def test_large_typed_arguments_are_converted_off_the_loop():
     async with two_nodes(Stock) as world:
-        with spying((_methods, "pack")) as seen:
+        with spying((_body, "pack")) as seen:
             assert await world.objects[0].receive([Item(n) for n in range(6000)]) == 6000
         assert seen == {"pack": False}
 

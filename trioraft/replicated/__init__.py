@@ -38,7 +38,7 @@ Modules:
 - `_converting`: a node's conversion of the arguments for a strict group.
 - `_constraints`: checks the constraints in the annotation of a parameter.
 - `_bytecode`: finds out what the methods of a class may do.
-- `_methods`: `@command` and `@query`.
+- `_methods` and `_body`: `@command` and `@query`, and the functions that they wrap.
 - `_caller`: the path from a call to the group, and back.
 - `_large` and `_walks`: keep long walks off the event loop, at the caller and on a replica.
 - `_calls`: the library's state for one object, and running its method bodies.
@@ -59,6 +59,7 @@ Modules:
 """
 
 from ._atomic import Transactor as Transactor
+from ._body import Body as Body
 from ._by_name import call_by_name as call_by_name
 from ._bytecode import uses_exchange as uses_exchange
 from ._calls import Calls as Calls
@@ -83,7 +84,6 @@ from ._methods import (
     TRIAL as TRIAL,
     UPGRADE as UPGRADE,
     Blocking as Blocking,
-    Body as Body,
     Call as Call,
     CallCodec as CallCodec,
     Command as Command,

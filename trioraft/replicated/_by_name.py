@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from .._errors import CommandFailedError, VersionError, WireError, repr_of
 from .._platform import signature_of
+from ._body import Body
 from ._large import in_thread_if_long
-from ._methods import LIBRARY_PREFIX, Body, Call, Query, fields_in_code
+from ._methods import LIBRARY_PREFIX, Call, Query, fields_in_code
 from ._results import encode_result, encode_unknown, is_unknown, open_answer
 from ._strict import changes_stay, keeps_changes
 from .values import TYPED_LEVEL, conform, has_field_aliases, is_typed, pack, unpack

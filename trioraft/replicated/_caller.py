@@ -28,12 +28,12 @@ from .._errors import (
 from .._types import GroupId, Index, NodeId
 from ..group import LONG_BYTES, in_thread, is_long
 from ..sessions import LoopGuard, Session
+from ._body import Body
 from ._checking import EXCHANGE_LEVEL, needs_exchange
 from ._fields import EXTEND, FIELDS, FieldTable, covers, first_unused
 from ._large import are_large, pack_anywhere
 from ._methods import (
     UPGRADE,
-    Body,
     Call,
     CallCodec,
     Command,

@@ -16,10 +16,10 @@ from .._errors import VersionError
 from .._machine import ApplyContext
 from .._types import Index
 from ..group import Postponed, is_large
+from ._body import Body
 from ._caller import ObjectCaller, ObjectGroup
 from ._checking import check_exchange
 from ._fields import FieldTable
-from ._methods import Body
 from ._results import (
     Outcome,
     copy_or_encode,

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any, Final
 from .._errors import BusyError, ConfigError, EntryTooLargeError, VersionError, WireError, repr_of
 from .._machine import StateMachine
 from .._types import GroupId, NodeId
+from ._body import Body
 from ._bytecode import exchange_users
 from ._fields import EXTEND, FIELDS, first_unused
 from ._methods import (
     LIBRARY_PREFIX,
     QUERY_STEP,
     UPGRADE,
-    Body,
     Call,
     CallCodec,
     Command,

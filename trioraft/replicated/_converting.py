@@ -9,9 +9,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from .._errors import VersionError
+from ._body import Body
 from ._checking import PREFIX
 from ._fields import first_unused
-from ._methods import QUERY_STEP, Body, Call, CallCodec, Command, Query, fields_in_code
+from ._methods import QUERY_STEP, Call, CallCodec, Command, Query, fields_in_code
 from .values import FINISHED_LEVEL, TYPED_LEVEL, MismatchError, is_typed
 
 if TYPE_CHECKING:

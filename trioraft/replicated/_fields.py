@@ -24,7 +24,7 @@ from .._errors import WireError
 from .values import Choice, Converter, Instance, is_typed, logical_size, member_name, names_used
 
 if TYPE_CHECKING:
-    from ._methods import Body
+    from ._body import Body
     from ._replicated import Replicated
 
 FieldTable: TypeAlias = dict[str, list[str]]

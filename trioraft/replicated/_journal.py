@@ -27,7 +27,7 @@ from ._state import pack_attributes, read_attributes, write_attributes
 from .values import IMMUTABLE, Copier, SortedDict, StateDict, attribute_converter
 
 if TYPE_CHECKING:
-    from ._methods import Body
+    from ._body import Body
     from ._replicated import Replicated
 
 _NOT_COPIED: Final = IMMUTABLE | {MethodType}

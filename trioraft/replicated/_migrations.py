@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 from .._errors import WireError, explain
 from .._machine import StateMachine
 from ..wire import encode_value
+from ._body import Body
 from ._fields import record_fields
-from ._methods import UPGRADE, Body, Command, check_version
+from ._methods import UPGRADE, Command, check_version
 from ._state import library_attributes, read_attributes, to_records, write_attributes
 from ._strict import STRICT_BODY
 from ._walks import keep_saved, on_loop

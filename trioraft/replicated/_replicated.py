@@ -31,6 +31,7 @@ from ..group import (
     is_large,
     refuse_generator,
 )
+from ._body import Body
 from ._by_name import PREPARE, prepare
 from ._bytecode import exchange_users
 from ._caller import ObjectGroup
@@ -46,7 +47,6 @@ from ._methods import (
     QUERY_STEP,
     TRIAL,
     UPGRADE,
-    Body,
     Call,
     CallCodec,
     Command,

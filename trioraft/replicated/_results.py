@@ -61,7 +61,7 @@ from .values import (
 )
 
 if TYPE_CHECKING:
-    from ._methods import Body
+    from ._body import Body
 
 
 class _Kind:

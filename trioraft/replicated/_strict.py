@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from .._errors import VersionError, WireError, repr_of
 from .._machine import StateMachine
+from ._body import Body
 from ._journal import Journal, check_storable
-from ._methods import UPGRADE, Body, Call
+from ._methods import UPGRADE, Call
 from ._state import read_attributes, write_attributes
 from .values import UNCHANGING, Copier, SortedDict, attribute_converter, freeze_attributes, place_of
 

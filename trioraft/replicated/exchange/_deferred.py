@@ -26,9 +26,10 @@ from ..._errors import (
 )
 from ..._platform import signature_of
 from ...wire import decode_value, encode_value
+from .._body import Body
 from .._checking import BYTES_MAX
 from .._converting import convert_call
-from .._methods import Body, Call, Command, Query
+from .._methods import Call, Command, Query
 from .._results import is_refusal, is_unknown, open_answer
 from ..values import FINISHED_LEVEL, Origin, is_typed, without_defaults
 
