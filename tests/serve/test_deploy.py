@@ -11,6 +11,7 @@ from examples.launcher.ports import free_ports
 from tests import progress
 from tests.serve.kit import write
 from tests.serve.test_process import start, status_of  # noqa: F401  # `start` is a fixture
+from trioraft.storage._replay_file import decode_records
 
 pytestmark = pytest.mark.processes
 
@@ -29,6 +30,11 @@ class Account(trioraft.Replicated):
         self.balance += amount
         return self.balance
 """
+
+
+def recorded():
+    [record] = decode_records(Path("data/replay.v1").read_bytes())[0].values()
+    return record.through
 
 
 def test_a_deploy_does_not_undo_a_payment(start):  # noqa: F811  # see the import
@@ -57,9 +63,10 @@ def test_a_deploy_does_not_undo_a_payment(start):  # noqa: F811  # see the impor
         assert cluster.create_group("account", kind, replicas=1).receive(900) == 900
     node.stop()
 
-    node = begin(500)
+    node, before = begin(500), recorded()
     with connect() as cluster:
         assert cluster.open("account", kind).receive(400) == 1300
+        progress.until(lambda: recorded() > before)  # it lags while the disk is slow
         node.process.kill()
     progress.wait(node.process)
 
@@ -79,4 +86,3 @@ def test_a_deploy_does_not_undo_a_payment(start):  # noqa: F811  # see the impor
     with connect() as cluster:
         assert cluster.open("account", kind).receive(1) == 901
     node.stop()
-    assert Path("data/replay.v1").exists()

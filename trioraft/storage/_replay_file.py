@@ -208,6 +208,13 @@ class ReplayFile:
         self._is_unsynced = True
         self._has_work.set()
 
+    async def begin(self, disk: Disk) -> None:
+        """Rewrite the file of an earlier process now, so that the first command need not outrun
+        that to be recorded.
+        """
+        self._is_used |= bool(self._records)
+        await self.flush(disk, sync=False)
+
     async def serve(self, disk: Disk) -> None:
         """Write pending frames, sync and rewrite the file, until cancelled."""
         sync_at = math.inf

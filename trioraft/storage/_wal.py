@@ -460,6 +460,7 @@ class DirectoryStorage(MultiRaftStorage):
                 for log in self._logs.values():
                     log.start(self._nursery)
                 disk = self._bounded_disk
+                await disk.bound(partial(self.replay_file.begin, disk))
                 self._nursery.start_soon(disk.bound, partial(self.replay_file.serve, disk))
                 task_status.started()
                 await shared.shutdown.wait()
