@@ -48,7 +48,7 @@ FULLY_COVERED = ("trioraft/core/*", "trioraft/wire/*")
 ASYNC_OPTIONS = (
     "--enable=ASYNC",
     "--disable=ASYNC120,ASYNC128,ASYNC910,ASYNC911,ASYNC912",
-    "--startable-in-context-manager=serve_manager,serve,run,_serve,_keep",
+    "--startable-in-context-manager=serve_manager,serve_storage,serve,run,_serve,_keep",
 )
 
 # After Ctrl-C, the cluster tools verify their data and stop their processes. By default, nox would

@@ -280,7 +280,7 @@ async def test_ordinary_traffic_is_not_in_doubt(virtual_time):
 
 @pytest.mark.parametrize("call", [("settle", 3, 1, True), ("close-channel", 3, "u#1", "", True)])
 async def test_a_change_needs_the_right_to_operate(call):
-    service = NodeService(Operations(SimpleNamespace(node_id=1), None), {})
+    service = NodeService(Operations(SimpleNamespace(node_id=1, nursery=None), None), {})
     with pytest.raises(trioraft.NotAllowedError, match="no right to operate"):
         await service.call(Caller("here", "reader"), call[0], call[1:], None)
 

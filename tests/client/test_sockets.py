@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import sys
 from contextlib import AsyncExitStack
@@ -183,11 +184,11 @@ async def test_operators_have_reserved_connections(mint, has_tls):
 @pytest.mark.skipif(sys.platform == "win32", reason="there is no descriptor limit")
 async def test_applications_leave_descriptors_for_operators(monkeypatch):
     async with node(None) as address, AsyncExitStack() as held:
-        with socket.socket() as probe:
-            limit = probe.fileno() + 100
+        # Above all open descriptors, or the operator's could be the first one after a gap.
+        limit = max(map(int, os.listdir("/dev/fd"))) + 100
         monkeypatch.setattr(_server, "_limit", lambda: limit)
         with pytest.raises(TransportError, match="out of file descriptors"):
-            for _ in range(100):
+            for _ in range(limit):
                 await held.enter_async_context(connect_node(address))
         async with connect_node(address, operator=True) as operator:
             assert (await operator.call("status"))["node"]["id"] == 1

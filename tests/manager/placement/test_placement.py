@@ -306,7 +306,7 @@ async def test_only_operators_change_the_directory(virtual_time: None) -> None:
         command = Directory.codec.encode(Call("delete", 1, {"name": "jobs"}))
         request = Ask(1, cluster.nodes[1].group(DIRECTORY).key, RequestKind.SESSION, command)
         with pytest.raises(trioraft.NotAllowedError, match="no right to operate"):
-            service._find(Caller("", "shop"), request)
+            service._find(Caller("", "shop"), request, None)
         with pytest.raises(trioraft.NotAllowedError, match="no right to operate"):
             await service.call(Caller("", "shop"), "delete-group", ["jobs"], None)
         await service.call(Caller("", "ops"), "delete-group", ["jobs"], None)

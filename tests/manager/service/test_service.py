@@ -136,7 +136,7 @@ async def test_bad_requests_raise_descriptive_errors(virtual_time: None, connect
 class Nothing:
     """Stub `NodeParts` for tests that end before any method runs."""
 
-    node_id = 1
+    node_id, nursery = 1, None
 
 
 async def ask(clients: dict[str, Rights], name: str | None, method: str, *arguments: Any) -> Any:
