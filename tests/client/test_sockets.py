@@ -185,7 +185,7 @@ async def test_operators_have_reserved_connections(mint, has_tls):
 async def test_applications_leave_descriptors_for_operators(monkeypatch):
     async with node(None) as address, AsyncExitStack() as held:
         # Above all open descriptors, or the operator's could be the first one after a gap.
-        limit = max(map(int, os.listdir("/dev/fd"))) + 100
+        limit = max(int(each.name) for each in os.scandir("/dev/fd")) + 100
         monkeypatch.setattr(_server, "_limit", lambda: limit)
         with pytest.raises(TransportError, match="out of file descriptors"):
             for _ in range(limit):
