@@ -309,7 +309,7 @@ async def test_idle_groups_have_no_tasks(virtual_time: None) -> None:
                 await propose_until_done(lambda n=node, g=group_id: n.group(g).propose("x"))  # type: ignore[misc]  # bound now
                 await node.group(group_id).snapshot()  # uses a thread, and so a task
             await trio.sleep(3 * KEPT_SECONDS)
-            assert trio.lowlevel.current_statistics().tasks_living < 123  # for 300 replicas
+            assert trio.lowlevel.current_statistics().tasks_living < 120  # for 300 replicas
 
 
 @pytest.mark.slow

@@ -57,7 +57,7 @@ async def pack_anywhere(
 
 
 def _detach(value: Any) -> Any:
-    """Copy the top level, which is quick, and is what other tasks are most likely to change."""
+    """Copy the top level, which is fast, and is what other tasks are most likely to change."""
     return value.copy() if type(value) in (list, dict) else value
 
 

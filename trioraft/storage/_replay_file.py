@@ -161,6 +161,7 @@ class ReplayFile:
         self._needs_rewrite = True  # the file of an earlier process may have a torn end
         self._is_free = False  # no frame is pending or being written, so the next one may be
         self._has_work = trio.Event()
+        self._start: Callable[[], None] | None = None  # starts `serve`, at the first use
 
     def open_record(self, key: GroupKey, durable: Durable) -> ReplayRecord:
         """Return the record of a replica that starts, reduced to what holds for its log.
@@ -185,6 +186,9 @@ class ReplayFile:
         if not self._is_used:
             self._is_used = True
             self._has_work.set()
+        if (start := self._start) is not None:
+            self._start = None
+            start()
         return record
 
     def append(self, items: bytes) -> None:
@@ -208,10 +212,14 @@ class ReplayFile:
         self._is_unsynced = True
         self._has_work.set()
 
-    async def begin(self, disk: Disk) -> None:
+    async def begin(self, disk: Disk, start: Callable[[], None]) -> None:
         """Rewrite the file of an earlier process now, so that the first command need not outrun
         that to be recorded.
+
+        Args:
+            start: runs `serve` in a task. It is called when a group first needs a record.
         """
+        self._start = start
         self._is_used |= bool(self._records)
         await self.flush(disk, sync=False)
 

@@ -460,8 +460,7 @@ class DirectoryStorage(MultiRaftStorage):
                 for log in self._logs.values():
                     log.start(self._nursery)
                 disk = self._bounded_disk
-                await disk.bound(partial(self.replay_file.begin, disk))
-                self._nursery.start_soon(disk.bound, partial(self.replay_file.serve, disk))
+                await disk.bound(partial(self.replay_file.begin, disk, self._start_replay_file))
                 task_status.started()
                 await shared.shutdown.wait()
         finally:
@@ -469,6 +468,11 @@ class DirectoryStorage(MultiRaftStorage):
             # Listeners are not notified: their groups have stopped, or are stopping with the node.
             text = "the log was closed before this write was confirmed; it may still take effect"
             shared.drop(StorageError("closed", self.config.base_dir, text))
+
+    def _start_replay_file(self) -> None:
+        if self._nursery is not None:
+            disk = self._bounded_disk
+            self._nursery.start_soon(disk.bound, partial(self.replay_file.serve, disk))
 
     def stop_within(self, seconds: float, writers: int) -> None:
         """Announce that `serve` is cancelled within `seconds`. From now on, no task waits for a

@@ -1,6 +1,6 @@
 """Converters for paths, IP addresses, pydantic's secrets and numpy's scalars.
 
-No module is imported for them: whoever has such a class has done that. They need `FINISHED_LEVEL`.
+No module is imported for them: a program that has such a class has done that. They need level 5.
 """
 
 from __future__ import annotations
