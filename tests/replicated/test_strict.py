@@ -7,9 +7,11 @@ import json
 from collections import defaultdict
 from dataclasses import dataclass, field
 from decimal import Decimal
+from typing import Any
 from uuid import UUID
 
 import attrs
+import msgspec
 import pydantic
 import pytest
 
@@ -252,6 +254,42 @@ def test_libraries_see_a_dict_and_get_no_originals():
     assert local.object.accounts == Plain().accounts
 
 
+@pytest.mark.parametrize(
+    "bypass",
+    [
+        lambda accounts: msgspec.convert(accounts, dict[str, Any])["a"].notes.append("x"),
+        lambda accounts: msgspec.convert(accounts, dict[str, Account])["a"].notes.append("x"),
+        lambda accounts: dict.get(accounts, "a").notes.append("x"),
+        lambda accounts: bool(dict.get(accounts, "a")),
+        lambda accounts: defaultdict(list, accounts) == accounts,
+    ],
+)
+def test_c_code_that_reads_the_storage_of_a_dict_cannot_reach_the_originals(bypass):
+    local = LocalObject(Strict())
+    with pytest.raises(Exception, match=r"pass dict\(self"):
+        run(local, lambda self: bypass(self.accounts))
+    assert local.object.accounts == Plain().accounts
+
+
+def test_c_code_works_on_a_copy_of_a_dict():
+    def use(self):
+        msgspec.convert(dict(self.accounts), dict[str, Any])["a"].notes.append("x")
+        raise ValueError("late")
+
+    local = LocalObject(Strict())
+    with pytest.raises(ValueError, match="late"):
+        run(local, use)
+    assert local.object.accounts == Plain().accounts
+
+
+def test_a_dict_that_is_no_longer_an_attribute_is_released():
+    local = LocalObject(Strict())
+    run(local, lambda self: self.accounts["a"].notes.clear())
+    assert local.object._trioraft.journal._fronts
+    run(local, lambda self: delattr(self, "accounts"))
+    assert not local.object._trioraft.journal._fronts
+
+
 def test_a_top_level_dict_is_a_result_and_an_argument():
     def use(self):
         self.accounts["a"].balance += 1
@@ -294,7 +332,8 @@ def test_the_history_of_deletes_is_bounded():
     local = LocalObject(Strict())
     for _ in range(50):
         run(local, lambda self: self.accounts.update(a=self.accounts.pop("a")))
-    assert len(local.object.accounts._history or ()) <= 20
+    (front,) = local.object._trioraft.journal._fronts.values()
+    assert len(front._history or ()) <= 20
 
 
 class Woken:

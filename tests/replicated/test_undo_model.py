@@ -215,6 +215,7 @@ def change(state, rng):
         case 13:
             state.numbers[key] = len(json.dumps(state.numbers))
             state.numbers.pop(key + 1, None)
+            assert [*dict.items(state.numbers)] == [*state.numbers.items()]  # as C code sees it
         case 14:
             state.table, state.other = state.other, state.table
         case 15:
@@ -254,8 +255,7 @@ class Subject(State, Replicated):
 def show(value: Any) -> Any:
     """Describe a value with its types and its order."""
     if isinstance(value, dict | SortedDict):
-        kind = "dict" if type(value).__name__ == "StateDict" else type(value).__name__
-        return kind, [(show(key), show(item)) for key, item in value.items()]
+        return type(value).__name__, [(show(key), show(item)) for key, item in value.items()]
     if isinstance(value, set | frozenset):
         return type(value).__name__, sorted(map(repr, value))
     if type(value) in (list, tuple, deque):

@@ -44,8 +44,8 @@ class Journal:
     """Records what commands do to one object, from `begin` to `end`."""
 
     __slots__ = (
-        *("_before", "_changes", "_machine", "_open", "_owner", "_stored", "_thread"),
-        "on_keep",
+        *("_before", "_changes", "_fronts", "_machine", "_open", "_owner", "_stored"),
+        *("_thread", "on_keep"),
     )
 
     def __init__(self, machine: Replicated) -> None:
@@ -57,6 +57,8 @@ class Journal:
         """The attributes that the running body has not used yet."""
         self._changes: dict[int, Changes] = {}
         """By the `id` of the container."""
+        self._fronts: dict[int, StateDict] = {}
+        """By the `id` of a top-level dict. They are kept, because a new one costs its size."""
         self._open: list[Changes] = []
         self._thread = 0
         """The thread of the running body, or 0."""
@@ -106,10 +108,10 @@ class Journal:
         if stored.get(name) is not value or not self.is_recording:
             return value
         where = self._where(name)
-        if type(value) is dict and has_constant_keys(value):
-            original, value = value, StateDict(value)
-            if self._before is not None and self._before.get(name) is original:
-                self._before[name] = value  # or each failed command would convert it again
+        if type(value) is dict:
+            if id(value) not in self._fronts and has_constant_keys(value):
+                self._fronts[id(value)] = StateDict(value)
+            value = self._fronts.get(id(value), value)
         if type(value) is StateDict or type(value) is SortedDict:
             changes = self._changes.get(id(value)) or Changes(value)
             self._changes[id(value)], changes.name, changes.where = changes, name, where
@@ -167,8 +169,9 @@ class Journal:
             if changes is not None and changes.backup is None:
                 copier.visit(value, where)
                 touched = changes.settle(copier, where)
+                self._put(name, changes.items)
                 if name != changes.name and _annotations_differ(kind, name, changes.name):
-                    touched = value
+                    touched = changes.items
             else:
                 self._put(name, touched := copier.copy(value, where))
             settled[name] = touched
@@ -190,9 +193,16 @@ class Journal:
         except Exception as error:
             raise UndoError(f"a command of {self._owner} cannot be undone: {error!r}") from error
         self._changes.clear()
+        self.drop_unused()
         effects, self.on_keep = self.on_keep, []
         for effect in effects if is_kept else ():
             effect()
+
+    def drop_unused(self) -> None:
+        """Let go of the dicts that are no longer attributes."""
+        if self._fronts:
+            for key in self._fronts.keys() - map(id, read_attributes(self._machine).values()):
+                del self._fronts[key]
 
 
 def _annotations_differ(kind: type, name: str, other: str) -> bool:
@@ -211,7 +221,7 @@ def check_storable(kind: type, name: str, value: Any) -> None:
 def view_of(attributes: dict[str, Any]) -> dict[str, Any]:
     """Return a point-in-time view of the attributes of a strict object."""
     return {
-        name: value.copy() if type(value) in (StateDict, SortedDict) else value
+        name: value.copy() if type(value) in (dict, SortedDict) else value
         for name, value in attributes.items()
     }
 

@@ -3,17 +3,18 @@
 The command gets a copy of each mutable value that it reads, and the original goes into `Changes`.
 Originals are never mutated, so a shallow copy of the container is a point-in-time view.
 
-The container is the attribute itself, whose ``__class__`` is switched for the time of the command.
-So C code that reads a dict's storage, as `json.dumps` does, sees the right items, and queries pay
-nothing. C code that copies a dict, as ``{**items}`` does, calls the methods below because
-`__iter__` is overridden.
+The ``__class__`` of the container is switched for the time of the command, so queries pay nothing.
+For a `dict`, the container is a `StateDict` in front of it. That has to be a subclass of `dict`, or
+`json.dumps` would reject it. Most C code calls its methods, because `__iter__` is overridden, but
+some reads its storage, as `msgspec.convert` does. So that storage is a *mask* of the dict: the same
+keys and immutable values, and `_MASKED` for each value that could be changed in place.
 """
 
 from __future__ import annotations
 
 import threading
 from collections.abc import ItemsView, Iterator, KeysView, ValuesView
-from typing import Any, ClassVar, Final, Self
+from typing import Any, ClassVar, Final, NoReturn, Self
 
 from .values import IMMUTABLE, STORED_DEPTH_MAX, Copier, SortedDict, StateDict
 
@@ -25,6 +26,28 @@ behaves like one that has replayed the log.
 """
 
 
+def _reject_use(masked: object, *_: Any) -> NoReturn:
+    raise TypeError(f"cannot use a {type(masked).__name__}")
+
+
+# Python and libraries report the name of a class that they reject, so the name is the advice.
+# Python cuts it off after 50 characters.
+_MASKED: Final = type(
+    "masked value: pass dict(self.x), not self.x",
+    (),
+    {"__slots__": (), "__bool__": _reject_use, "__eq__": _reject_use},
+)()
+
+
+def _mask(value: Any) -> Any:
+    return value if type(value) in IMMUTABLE else _MASKED
+
+
+def _mask_all(front: StateDict) -> None:
+    dict.clear(front)
+    dict.update(front, zip(front._items, map(_mask, front._items.values()), strict=True))
+
+
 def has_constant_keys(keys: Any) -> bool:
     """Whether no key can be changed in place."""
     return all(type(key) in IMMUTABLE or SEPARATING.copy(key, "a key") is key for key in keys)
@@ -34,23 +57,14 @@ class Changes:
     """What a command, or the steps of a trial, have done to one container."""
 
     __slots__ = (
-        *(
-            "backup",
-            "container",
-            "fresh",
-            "has_deleted",
-            "kind",
-            "mark",
-            "old",
-            "original",
-            "name",
-            "resizes",
-        ),
-        *("thread", "where"),
+        *("backup", "container", "fresh", "has_deleted", "items", "kind", "mark", "name", "old"),
+        *("original", "resizes", "thread", "where"),
     )
 
     def __init__(self, container: Any) -> None:
         self.container, self.kind = container, type(container)
+        self.items = container._items if self.kind is StateDict else container
+        """The attribute's value between commands."""
         self.name = self.where = ""
         """The attribute through which it was last opened, and its description for errors."""
         self.thread = 0
@@ -75,8 +89,11 @@ class Changes:
 
     def open(self) -> None:
         """Start to record, for a command in this thread."""
-        self.thread, self.container._changes = threading.get_ident(), self
-        self.container.__class__ = JournaledDict if self.kind is StateDict else JournaledSortedDict
+        container = self.container
+        if self.kind is StateDict and dict.__len__(container) != len(self.items):
+            _mask_all(container)  # it is new, or a test has changed the dict outside a command
+        self.thread, container._changes = threading.get_ident(), self
+        container.__class__ = JournaledDict if self.kind is StateDict else JournaledSortedDict
 
     def close(self) -> None:
         self.container.__class__ = self.kind
@@ -86,7 +103,7 @@ class Changes:
         """Replace the values that the command had by copies, and return those items. Call it after
         `close`.
         """
-        container, items, self.fresh = self.container, self.fresh, {}
+        container, items, self.fresh = self.items, self.fresh, {}
         for key in items:
             items[key] = value = container[key]
             if type(value) not in IMMUTABLE:
@@ -95,36 +112,49 @@ class Changes:
 
     def keep(self) -> None:
         history = getattr(self.container, "_history", None)
-        if history is not None and len(history) > 2 * len(self.container) + 16:
+        if history is not None and len(history) > 2 * len(self.items) + 16:
             self.container._history = None
 
     def undo(self) -> None:
-        container = self.container
+        container, items = self.container, self.items
         if self.original is not None:
             container._take_over(self.original)
             return
         if self.backup is not None:
-            container.clear()
-            container.update(self.backup)
+            items.clear()
+            items.update(self.backup)
         for key, value in self.old.items():
             if value is _ABSENT:
-                container.pop(key, None)
+                items.pop(key, None)
             else:
-                container[key] = value
-        if (history := getattr(container, "_history", None)) is None:
+                items[key] = value
+        if self.kind is not StateDict:
             return
-        del history[self.mark :]
-        if self.has_deleted:  # such a key is now at the end, and may be an equal of the original
-            order: dict[Any, Any] = {}
-            for key in history:
-                if order.pop(key, _ABSENT) is _ABSENT:
-                    order[key] = None
-            order.update(container)
-            if len(order) != len(container):  # a test has deleted keys outside a command
-                order = {key: value for key, value in order.items() if key in container}
-            container.clear()
-            container.update(order)
-            container._history = None
+        if container._history is not None:
+            del container._history[self.mark :]
+        if self.has_deleted:
+            self._restore_order()
+        if self.has_deleted or self.backup is not None:
+            _mask_all(container)
+            return
+        for key, value in self.old.items():
+            if value is _ABSENT:
+                dict.pop(container, key, None)
+            else:
+                dict.__setitem__(container, key, _mask(value))
+
+    def _restore_order(self) -> None:
+        """A key that was deleted is now at the end, and may be an equal of the original."""
+        items, order = self.items, dict[Any, Any]()
+        for key in self.container._history:
+            if order.pop(key, _ABSENT) is _ABSENT:
+                order[key] = None
+        order.update(items)
+        if len(order) != len(items):  # a test has deleted keys outside a command
+            order = {key: value for key, value in order.items() if key in items}
+        items.clear()
+        items.update(order)
+        self.container._history = None
 
 
 class _Journaled:
@@ -133,6 +163,8 @@ class _Journaled:
     __slots__ = ()
 
     _plain: ClassVar[Any]
+    _items: Any
+    """The `_plain` container that has the items."""
     _changes: Any
     """The `Changes`. None for an iterator or another thread that outlives the command."""
 
@@ -144,7 +176,7 @@ class _Journaled:
         return self._plain, ([*self.items()],)
 
     def __getitem__(self, key: Any) -> Any:
-        value, changes = self._plain.__getitem__(self, key), self._changes
+        value, changes = self._plain.__getitem__(self._items, key), self._changes
         if type(value) in IMMUTABLE or changes is None or key in changes.fresh:
             return value
         if changes.thread != threading.get_ident():  # not the command
@@ -153,13 +185,13 @@ class _Journaled:
         if twin is not value:
             changes.old.setdefault(key, value)
             changes.fresh[key] = None
-            self._plain.__setitem__(self, key, twin)
+            self._plain.__setitem__(self._items, key, twin)
         return twin
 
     def __setitem__(self, key: Any, value: Any) -> None:
         changes = self._changes
         try:
-            old = self._plain.__getitem__(self, key)
+            old = self._plain.__getitem__(self._items, key)
         except KeyError:
             old = _ABSENT
         hash(key)  # a `SortedDict` has not checked that
@@ -168,15 +200,15 @@ class _Journaled:
             changes.resizes += 1
         changes.old.setdefault(key, old)
         changes.fresh[key] = None
-        self._plain.__setitem__(self, key, value)
+        self._plain.__setitem__(self._items, key, value)
 
     def __delitem__(self, key: Any) -> None:
-        changes, old = self._changes, self._plain.__getitem__(self, key)
+        changes, old = self._changes, self._plain.__getitem__(self._items, key)
         self._before_deleting(key)
         changes.old.setdefault(key, old)
         changes.fresh.pop(key, None)
         changes.resizes += 1
-        self._plain.__delitem__(self, key)
+        self._plain.__delitem__(self._items, key)
 
     def _before_adding(self, key: Any) -> None:
         raise NotImplementedError
@@ -185,7 +217,7 @@ class _Journaled:
         raise NotImplementedError
 
     def __iter__(self) -> Iterator[Any]:
-        return self._unchanged(self._plain.__iter__(self))
+        return self._unchanged(self._plain.__iter__(self._items))
 
     def _unchanged(self, keys: Iterator[Any]) -> Iterator[Any]:
         """Fail if keys are added or removed during an iteration. What it would yield depends on
@@ -245,10 +277,18 @@ class JournaledDict(_Journaled, StateDict):
 
     _plain = dict
 
+    def __setitem__(self, key: Any, value: Any) -> None:
+        _Journaled.__setitem__(self, key, value)
+        dict.__setitem__(self, key, _mask(value))
+
+    def __delitem__(self, key: Any) -> None:
+        _Journaled.__delitem__(self, key)
+        dict.pop(self, key, None)
+
     def _before_adding(self, key: Any) -> None:
         changes = self._changes
         if changes.backup is None and not has_constant_keys((key,)):
-            changes.backup = dict(dict.items(self))
+            changes.backup = self._items.copy()
         if self._history is not None:
             self._history.append(key)
 
@@ -256,15 +296,12 @@ class JournaledDict(_Journaled, StateDict):
         changes = self._changes
         if self._history is None:
             # Nothing was deleted yet, so the keys that were added are the last ones.
-            self._history, changes.mark = [*dict.keys(self)], len(self) - changes.resizes
+            self._history, changes.mark = [*self._items], len(self) - changes.resizes
         self._history.append(key)
         changes.has_deleted = True
 
     def __reversed__(self) -> Iterator[Any]:
-        return self._unchanged(dict.__reversed__(self))
-
-    def get(self, key: Any, default: Any = None, /) -> Any:
-        return self[key] if key in self else default  # noqa: SIM401  # this is `get`
+        return self._unchanged(reversed(self._items))
 
     def setdefault(self, key: Any, default: Any = None, /) -> Any:
         if key not in self:
@@ -285,7 +322,7 @@ class JournaledDict(_Journaled, StateDict):
         return key, self.pop(key)
 
     def clear(self) -> None:
-        for key in [*dict.keys(self)]:
+        for key in [*self._items]:
             del self[key]
 
     def update(self, *args: Any, **kwargs: Any) -> None:
@@ -304,6 +341,10 @@ class JournaledSortedDict(_Journaled, SortedDict[Any, Any]):
     __slots__ = ()
 
     _plain = SortedDict
+
+    @property
+    def _items(self) -> Any:
+        return self
 
     def _before_adding(self, key: Any) -> None:
         if (changes := self._changes).original is None:

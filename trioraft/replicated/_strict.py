@@ -107,6 +107,7 @@ def begin_journal(machine: Replicated) -> None:
     """Make a replica strict. Its state must have no aliases, as after `__init__` or a restore."""
     calls = machine._trioraft
     calls.journal, calls.is_strict = calls.journal or Journal(machine), True
+    calls.journal.drop_unused()
 
 
 def _become_strict(machine: Replicated, strict: Any) -> int:

@@ -40,20 +40,57 @@ class _Leaf(Generic[K, V]):
         """The rules by which the values are known to need no copy. Only a shared leaf has any."""
 
 
-class StateDict(dict[Any, Any]):
-    """A top-level dict of a strict object. It is a dict in all respects, with slots for the undo
-    journal.
+class StateDict(dict[Any, Any]):  # noqa: PLW1641  # a dict has no hash
+    """What a strict command gets for a top-level dict, once the command has returned it or passed
+    it to the library. Its methods read that dict. Its own storage is only for C code: see
+    `replicated._journaled`.
     """
 
-    __slots__ = ("_changes", "_history")
+    __slots__ = ("_changes", "_history", "_items")
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
+    def __init__(self, items: dict[Any, Any]) -> None:
+        self._items = items
         self._changes: Any = None
         self._history: list[Any] | None = None
         """The keys at some moment, and then each key that was removed or added. It restores their
         order after an undone delete. Only a delete starts it.
         """
+
+    def __getitem__(self, key: Any) -> Any:
+        return self._items[key]
+
+    def __contains__(self, key: Any) -> bool:
+        return key in self._items
+
+    def __len__(self) -> int:
+        return len(self._items)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._items)
+
+    def __eq__(self, other: object) -> bool:
+        return self._items == other
+
+    def __ne__(self, other: object) -> bool:
+        return self._items != other
+
+    def __repr__(self) -> str:
+        return repr(self._items)
+
+    def get(self, key: Any, default: Any = None, /) -> Any:
+        return self[key] if key in self._items else default
+
+    def keys(self) -> Any:
+        return self._items.keys()
+
+    def values(self) -> Any:
+        return self._items.values()
+
+    def items(self) -> Any:
+        return self._items.items()
+
+    def copy(self) -> Any:
+        return self._items.copy()
 
 
 class SortedDict(MutableMapping[K, V]):
