@@ -313,7 +313,8 @@ def test_the_testing_tools_do_not_show_a_secret():
     login = Login(password="hunter2-hunter2")
     arguments = keeper_of(Login)[0].keep.body.pack((login,), {})
     assert show_arguments(arguments) == "item={'password': '**********'}"
-    assert "hunter2" not in describe("trioraft/begin", {"plan": [[1, [encode_value(arguments)]]]})
+    plan = [[1, [encode_value(arguments)]]]
+    assert "hunter2" not in describe("trioraft/begin", {"plan": plan}, set())
 
 
 # --- feature levels -------------------------------------------------------------------------------

@@ -248,7 +248,7 @@ def test_invalid_groups_are_rejected(program: Any, options: Any, text: str) -> N
 def in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """Run the replicas of `check` without child processes, which are slow to start."""
 
-    def run(_directory: str, groups: Any, steps: Any) -> list[Any]:
+    def run(_directory: str, groups: Any, steps: Any, _secrets: Any) -> list[Any]:
         kinds = [each for replicas in _determinism._PROCESSES.values() for each in replicas]
         replicas = [
             _replica.Replica(

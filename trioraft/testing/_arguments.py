@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from collections.abc import Collection
+from typing import Any
 
 from .._errors import WireError
 from ..replicated import Body, Converter, Method, Replicated, pack, to_plain_form
-from ..replicated.values._conversion import SECRETS
-from ..replicated.values._typed import LEAF
-
-_MASK: Final = "**********"
+from ._secrets import without_secrets
 
 
 def converter_of(
@@ -48,23 +46,10 @@ def pack_argument(
         return body._pack_typed(name, value, error)
 
 
-def show_arguments(arguments: dict[str, Any]) -> str:
+def show_arguments(arguments: dict[str, Any], secrets: Collection[str | bytes] = ()) -> str:
     """Format packed arguments as keywords. Typed values appear in their plain form."""
-    shown = without_secrets(arguments)
+    shown = without_secrets(arguments, secrets)
     return ", ".join(f"{name}={to_plain_form(value)!r}" for name, value in shown.items())
-
-
-def without_secrets(packed: Any) -> Any:
-    """Return a packed value for a message. Encoded calls inside it are masked as a whole."""
-    if type(packed) is dict:
-        return {key: without_secrets(item) for key, item in packed.items()}
-    if type(packed) is bytes and any(name.encode() in packed for name in SECRETS):
-        return _MASK
-    if type(packed) is not list:
-        return packed
-    if len(packed) == 3 and packed[0] == LEAF and str(packed[1]).removeprefix("|") in SECRETS:
-        return [*packed[:2], _MASK]
-    return [*map(without_secrets, packed)]
 
 
 def _encode(kind: type[Replicated], method: Method[..., Any], name: str, value: Any) -> Any:

@@ -42,6 +42,7 @@ from ..wire import decode_value, encode_value
 from ._arguments import converter_of, pack_argument, pack_arguments, show_arguments
 from ._examples import ATTEMPTS, NoExampleError, draw
 from ._post import MESSAGES, TIMERS, show_part
+from ._secrets import Secrets, noting_secrets
 from ._tracebacks import show_own_frames
 from ._violation import PropertyViolation
 
@@ -134,20 +135,22 @@ def check(
     kinds, rng = [*program.values()], random.Random(seed)
     for each in kinds:
         _check_class(each)
+    secrets: Secrets | None = None  # generated values often coincide, and need no protection
     if commands is None:
         plans = [_draw(each, examples, rng) for each in kinds]
     else:
-        plans = _given_to_each(program, commands)
+        with noting_secrets(secrets := set()):
+            plans = _given_to_each(program, commands)
     groups = [(address, each, _draw_queries(each, rng)) for address, each in program.items()]
     try:
-        rows = _run_and_compare(groups, plans)
+        rows = _run_and_compare(groups, plans, secrets)
         if commands is None:
             again = [
                 _with_results(each, plan, [row for row in own if row[6][5]], rng)
                 for each, plan, own in zip(kinds, plans, rows, strict=True)
             ]
             if again != plans:
-                for own, more in zip(rows, _run_and_compare(groups, again), strict=True):
+                for own, more in zip(rows, _run_and_compare(groups, again, None), strict=True):
                     own.extend(more)
     except PropertyViolation as violation:
         raise show_own_frames(violation) from None
@@ -178,7 +181,9 @@ def _check_class(kind: Any) -> None:
         )
 
 
-def _run_and_compare(groups: Groups, plans: list[list[Any]]) -> list[list[Any]]:
+def _run_and_compare(
+    groups: Groups, plans: list[list[Any]], secrets: Secrets | None
+) -> list[list[Any]]:
     """Run each object's commands on all replicas, in the order of their times. Return the first
     replica's `_replica.Row` for each command that ran, by object.
 
@@ -187,7 +192,8 @@ def _run_and_compare(groups: Groups, plans: list[list[Any]]) -> list[list[Any]]:
     """
     placed = ([[*step, target] for step in plan] for target, plan in enumerate(plans))
     with tempfile.TemporaryDirectory() as directory:
-        replicas = _run_in(directory, groups, [*heapq.merge(*placed, key=lambda step: step[3])])
+        steps = [*heapq.merge(*placed, key=lambda step: step[3])]
+        replicas = _run_in(directory, groups, steps, secrets)
 
     def command_of(row: list[Any]) -> tuple[type[Replicated], list[Any]]:
         return groups[row[6][4]][1], row[6][:4]
@@ -328,8 +334,10 @@ def _compare(
     raise PropertyViolation("replicas equal", text)
 
 
-def _run_in(directory: str, groups: Groups, steps: list[Any]) -> list[Any]:
-    """Run the commands on all replicas, and return each replica's rows."""
+def _run_in(directory: str, groups: Groups, steps: list[Any], secrets: Secrets | None) -> list[Any]:
+    """Run the commands on all replicas, and return each replica's rows. Unless `secrets` is None,
+    the arguments in the rows have those masked, and the secrets that commands convert.
+    """
     described = [[address, _locate(kind), queries] for address, kind, queries in groups]
     path = os.pathsep.join([str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH", "")])
     children: list[subprocess.Popen[bytes]] = []
@@ -340,6 +348,7 @@ def _run_in(directory: str, groups: Groups, steps: list[Any]) -> list[Any]:
                 "path": [each or str(Path.cwd()) for each in sys.path],
                 "groups": described,
                 "commands": steps,
+                "secrets": None if secrets is None else [*secrets],
                 "replicas": replicas,
                 "reverse": bool(children),
                 "directory": directory,

@@ -40,6 +40,7 @@ from ..replicated import (
 from ..replicated._methods import UPGRADE
 from ..wire import decode_value, encode_value
 from ._post import MESSAGES, TIMERS, TRIAL, Due, Post, digest_deferred, run_trial, show_part
+from ._secrets import noting_secrets, without_secrets
 from ._watcher import CallWatcher
 
 Row: TypeAlias = tuple[bytes, dict[str, bytes], list[str], list[str], str, list[str], list[Any]]
@@ -349,7 +350,7 @@ def main() -> None:
     tempfile.tempdir = given["directory"]
     sys.path[:] = given["path"]
     groups = [(address, load_class(*kind), queries) for address, kind, queries in given["groups"]]
-    replicas, kept = [], []
+    replicas, kept, secrets = [], [], {*(given["secrets"] or ())}
     for node_id, (restore_every, has_trials) in enumerate(given["replicas"], 1):
         replica = Replica(
             groups,
@@ -358,7 +359,12 @@ def main() -> None:
             has_trials=has_trials,
             reverse=given["reverse"],
         )
-        replicas.append([list(row) for row in replica.run(given["commands"])])
+        with noting_secrets(secrets):
+            rows = [*replica.run(given["commands"])]
+        if given["secrets"] is not None:
+            for *_, step in rows:
+                step[2] = without_secrets(step[2], secrets)
+        replicas.append([*map(list, rows)])
         kept.append([object() for _ in range(9973)])  # shifts later memory addresses
     sys.stdout.buffer.write(encode_value(replicas))
 

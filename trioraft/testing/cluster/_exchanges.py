@@ -53,12 +53,13 @@ def check_transactions(
             if done and (decided is None or missing):
                 history.violate(
                     "transactions are atomic",
-                    f"this transaction has committed only in groups {[*done]}:\n{_show(plan)}",
+                    f"this transaction has committed only in groups {[*done]}:\n"
+                    f"{_show(plan, history)}",
                 )
             for group_id, ending in done.items():
                 if decided is None or ending.entry.moment < decided:
                     text = f"group {group_id} has committed before the coordinator decided"
-                    history.violate("transactions are atomic", f"{text}:\n{_show(plan)}")
+                    history.violate("transactions are atomic", f"{text}:\n{_show(plan, history)}")
                 commits[group_id].append((decided, ending.entry.context.index))
             asked = history.transactions.get(key)
             if asked is None or asked.ended == NEVER:
@@ -73,15 +74,18 @@ def check_transactions(
                 history.violate(
                     "results of transactions",
                     f"{asked.began} to {asked.ended}: the caller got a different outcome than the"
-                    f" groups had:\n{_show(plan)}",
+                    f" groups had:\n{_show(plan, history)}",
                     asked,
                 )
     return commits
 
 
-def _show(plan: list[Any]) -> str:
+def _show(plan: list[Any], history: History) -> str:
     calls = ((group_id, CallCodec().decode(step)) for group_id, steps in plan for step in steps)
-    return "\n".join(f"group {each}: {describe(call.name, call.arguments)}" for each, call in calls)
+    return "\n".join(
+        f"group {each}: {describe(call.name, call.arguments, history.secrets)}"
+        for each, call in calls
+    )
 
 
 def check_messages(
@@ -106,9 +110,10 @@ def check_messages(
             sent = [each for each in trace.sent if each[0] in (target, names.get(target))]
             wrong = _first_unsent(sent, received, theirs.converts)
             if wrong is not None:
+                shown = describe(wrong.name, wrong.arguments, histories[target].secrets)
                 histories[target].violate(
                     "messages are applied once",
-                    f"group {target} applied {describe(wrong.name, wrong.arguments)} out of order,"
+                    f"group {target} applied {shown} out of order,"
                     f" or more often than group {source} sent it. If its arguments differ between"
                     " replicas, trioraft.testing.check finds the cause",
                 )

@@ -21,7 +21,8 @@ from ...replicated._results import version_of
 from ...replicated.exchange import PREFIX
 from ...replicated.values._typed import RECORD
 from ...wire import decode_value, encode_value
-from .._arguments import show_arguments, without_secrets
+from .._arguments import show_arguments
+from .._secrets import Secrets, without_secrets
 from .._violation import PropertyViolation
 
 
@@ -47,7 +48,7 @@ def moments() -> Callable[[], Moment]:
     return lambda: Moment(next(numbers), clock.current_time())
 
 
-@attrs.frozen(eq=False)
+@attrs.frozen(eq=False, repr=False)
 class Applied:
     """A command, or an entry of the exchange, that at least one replica applied."""
 
@@ -59,15 +60,17 @@ class Applied:
     """When the first replica applied it."""
     level: int
     """The group's feature level at the time."""
+    secrets: Secrets
 
-    def __str__(self) -> str:
+    def __repr__(self) -> str:
+        shown = describe(self.call.name, self.call.arguments, self.secrets)
         return (
             f"entry {self.context.index}, applied at {self.moment} on node"
-            f" {self.context.node_id}: {describe(self.call.name, self.call.arguments)}"
+            f" {self.context.node_id}: {shown}"
         )
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class RecordedCall:
     """A client call and its result."""
 
@@ -75,6 +78,7 @@ class RecordedCall:
     arguments: dict[str, Any]
     """In packed form."""
     began: Moment
+    secrets: Secrets
     version: int = 0
     """The version of the command's body, or 0 for a query."""
     level: str = ""
@@ -86,14 +90,16 @@ class RecordedCall:
     was_refused: bool = False
     """Whether the command failed with an error that guarantees it was not appended."""
 
-    def __str__(self) -> str:
-        return f"{self.began} to {self.ended}: {describe(self.name, self.arguments)}"
+    def __repr__(self) -> str:
+        return f"{self.began} to {self.ended}: {describe(self.name, self.arguments, self.secrets)}"
 
 
-def describe(name: str, arguments: dict[str, Any]) -> str:
+def describe(name: str, arguments: dict[str, Any], secrets: Secrets) -> str:
     """Format a call as source code, truncating long arguments."""
     shown = (
-        repr(without_secrets(arguments)) if name.startswith(PREFIX) else show_arguments(arguments)
+        repr(without_secrets(arguments, secrets))
+        if name.startswith(PREFIX)
+        else show_arguments(arguments, secrets)
     )
     return f"{name}({shown[:200]})"
 
@@ -140,7 +146,9 @@ def advise(name: str) -> str:
 class History:
     """The calls and applied commands of one group."""
 
-    def __init__(self, now: Callable[[], Moment]) -> None:
+    def __init__(self, now: Callable[[], Moment], secrets: Secrets) -> None:
+        self.secrets: Final = secrets
+        """The values that reports must mask. All groups of a cluster share the set."""
         self.applied: Final[dict[Index, Applied]] = {}
         """The commands that ran in an entry of their own."""
         self.exchanged: Final[dict[Index, Applied]] = {}
@@ -182,11 +190,12 @@ class History:
         if before is None:
             now = self._now()
             book = self.exchanged if call.name.startswith(PREFIX) else self.applied
-            book[context.index] = Applied(call, answer, context, now, level)
+            book[context.index] = Applied(call, answer, context, now, level, self.secrets)
             if context.index > self.last_index[-1][1]:
                 self.last_index.append((now.number, context.index))
         elif self._violation is None and (before.call != call or before.answer != answer):
-            text = f". But node {node_id} has {describe(call.name, call.arguments)} there"
+            shown = describe(call.name, call.arguments, self.secrets)
+            text = f". But node {node_id} has {shown} there"
             if before.call == call:
                 again = " on replay" if node_id == before.context.node_id else ""
                 text = f". The result differs on node {node_id}{again}: {advise(call.name)}"

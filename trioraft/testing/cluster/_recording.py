@@ -19,6 +19,7 @@ from ...replicated._results import Outcome, encoded, is_success, is_unknown
 from ...replicated.exchange import PREFIX
 from ...replicated.exchange._deferred import failure_in
 from ...transport import MemoryNetwork
+from .._secrets import Secrets, noting_secrets
 from ._history import History, RecordedCall, comparable, comparable_entry, moments
 
 
@@ -28,6 +29,7 @@ class Recorder:
     def __init__(self, network: MemoryNetwork) -> None:
         self.histories: Final[dict[GroupId, History]] = {}
         self._network, self._now = network, moments()
+        self._secrets: Secrets = set()
         self._replicas = WeakKeyDictionary[Calls, History]()
         self._in_exchange = set[Calls]()
         """The replicas that are applying an entry of the exchange."""
@@ -35,7 +37,7 @@ class Recorder:
     def add_group(self, group_id: GroupId) -> History:
         """Return the history of a group, which is created if necessary."""
         if group_id not in self.histories:
-            self.histories[group_id] = History(self._now)
+            self.histories[group_id] = History(self._now, self._secrets)
         return self.histories[group_id]
 
     @contextmanager
@@ -67,6 +69,7 @@ class Recorder:
         with (
             patch.object(RemoteGroup, "__init__", init_and_listen),
             patch.object(Replicated, "apply", apply_and_note),
+            noting_secrets(self._secrets),
         ):
             yield
 
@@ -109,19 +112,21 @@ class Recorder:
                 key = call.arguments["key"]
                 if (history := self.histories.get(group.id)) is not None:
                     history.transactions.setdefault(
-                        key, RecordedCall("atomically", {}, self._now())
+                        key, RecordedCall("atomically", {}, self._now(), self._secrets)
                     )
                 return self._note_outcome(group.id, key, await submit(group, call))
             if not call.name or call.name.startswith(PREFIX):  # an upgrade, or part of another call
                 return await submit(group, call)
-            asked = RecordedCall(call.name, call.arguments, self._now(), call.version)
+            asked = RecordedCall(
+                call.name, call.arguments, self._now(), self._secrets, call.version
+            )
             return await self._note_call(group, asked, submit(group, call))
 
         async def query(group: Any, question: list[Any], level: ReadLevel) -> Outcome:
             name, arguments = question
             if name.startswith(PREFIX) or name in getattr(type(machine), "_trioraft_timed", ()):
                 return await read(group, question, level)
-            asked = RecordedCall(name, arguments, self._now(), level=level)
+            asked = RecordedCall(name, arguments, self._now(), self._secrets, level=level)
             return await self._note_call(group, asked, read(group, question, level))
 
         async def wait_and_note(group: Any, question: list[Any], level: ReadLevel) -> bytes:

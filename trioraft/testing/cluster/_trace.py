@@ -126,7 +126,7 @@ class _Tracer:
         if exchange is None or exchange.transactions.is_trial:
             return answer
         call, entry = Call(*self._bodies[body], arguments), self.entry
-        shown = f"{describe(call.name, arguments)}, in entry {entry.context.index},"
+        shown = f"{describe(call.name, arguments, entry.secrets)}, in entry {entry.context.index},"
         if exchange.transactions.lock is not None:
             self.violation = "transactions are isolated", f"{shown} ran on a locked object"
         elif self.expected is not None:

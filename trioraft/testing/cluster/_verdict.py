@@ -34,8 +34,8 @@ from ..._machine import Digest
 from ..._types import GroupId, Index, NodeId
 from ...replicated import Call, Replicated, calls_of, open_answer
 from ...wire import decode_value, encode_value
-from .._arguments import without_secrets
 from .._histories import Placeable, find_misplaced
+from .._secrets import without_secrets
 from ._exchanges import check_messages, check_transactions
 from ._groups import Groups
 from ._history import ALWAYS, NEVER, Applied, History, Moment, RecordedCall, comparable
@@ -288,7 +288,7 @@ class _Replay:
 
     def _show_result(self, query: RecordedCall) -> str:
         try:
-            answer = encode_value(without_secrets(decode_value(query.answer)))
+            answer = encode_value(without_secrets(decode_value(query.answer), query.secrets))
             return repr(open_answer(answer, self.machine.declared_errors, query.name, 0))
         except Exception as error:  # noqa: BLE001  # an error is a result too
             return explain(error)
