@@ -25,6 +25,7 @@ from .._errors import (
 from .._tasks import beside
 from .._types import GroupKey, NodeId
 from .._wakeup import Wakeup
+from ..replicated import are_large, pack_anywhere
 from ..sessions import Waiter
 from ..transport import (
     Address,
@@ -51,6 +52,7 @@ from ..wire import (
     Answer,
     Ask,
     Cancel,
+    EncodedRequest,
     Failure,
     Hello,
     Part,
@@ -60,6 +62,7 @@ from ..wire import (
     Welcome,
     decode_call,
     encode_call,
+    encode_request,
 )
 
 _WINDOW: Final = 8
@@ -361,15 +364,23 @@ class Connection:
     ) -> AsyncIterator[int]:
         """Send a request, and cancel it if the block exits before the response arrives."""
         await trio.lowlevel.checkpoint_if_cancelled()
+        data = None
+        if are_large(arguments, {}):
+            data = await pack_anywhere(
+                lambda args, _: encode_request(Request(0, method, args, window)), arguments, {}
+            )
         await self._link.wait_room()
-        self._send(Request(self._newest + 1, method, arguments, window), reply)
+        if data is None:
+            self._send(Request(self._newest + 1, method, arguments, window), reply)
+        else:
+            self._send(EncodedRequest(self._newest + 1, data), reply)
         number = self._newest
         try:
             yield number
         finally:
             self.cancel(number)
 
-    def _send(self, request: Request | Ask, reply: Reply) -> None:
+    def _send(self, request: Request | EncodedRequest | Ask, reply: Reply) -> None:
         """Assign the next request number, and queue the request."""
         link = self._link
         if link.end is not None:

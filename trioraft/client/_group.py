@@ -46,7 +46,15 @@ from .._errors import (
 )
 from .._types import EntryId, GroupId, GroupKey, Index, NodeId
 from ..group import AppliedEntry, ReadLevel, Reset, StaleRead
-from ..replicated import Call, CallCodec, Replicated, calls_of
+from ..replicated import (
+    Call,
+    CallCodec,
+    Replicated,
+    are_large,
+    calls_of,
+    in_thread_if_long,
+    pack_anywhere,
+)
 from ..sessions import LoopGuard, QueryWaiter, Session, Waiter, encode_open
 from ..wire import RequestKind, encode_value
 from ._contacts import RelayedLink
@@ -233,7 +241,11 @@ class RemoteGroup:
         are monotonic for this client.
         """
         if level == "linearizable":
-            return await self.ask(await self.find(), _QUERY, encode_value(query))
+            if are_large((), query[1]):
+                payload = await pack_anywhere(lambda args, _: encode_value(args), (*query,), {})
+            else:
+                payload = encode_value(query)
+            return await self.ask(await self.find(), _QUERY, payload)
         if level == "lease":
             route = await self.find()
             return (await route.connection.call("read", self.id, query, level))[0]
@@ -646,7 +658,8 @@ class RemoteTail:
         with trio.move_on_after(_REFRESH_INTERVAL):
             key = self._key or GroupKey(self._group.id)
             rows = await connection.call("tail", key.group_id, self._after, key.incarnation)
-        return [*map(_read_entry, rows)]
+        size = sum(len(part) for row in rows for part in row if type(part) is bytes)
+        return await in_thread_if_long(size, lambda: [*map(_read_entry, rows)])
 
 
 def _read_entry(row: Any) -> AppliedEntry | Reset:

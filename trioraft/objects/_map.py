@@ -18,14 +18,16 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, ParamSpec, TypeVar
 
 from .._errors import ConfigError, NotAllowedError, WireError, repr_of
 from .._machine import ApplyContext
-from ..group import ROUND_SECONDS, Postponed
+from ..group import ROUND_SECONDS, Postponed, in_thread
 from ..replicated import (
     NotYet,
     SortedDict,
+    are_large,
     as_step,
     checked,
     command,
@@ -530,13 +532,42 @@ async def _write(
     ttl: float | None,
 ) -> int | None:
     check_write(expected, put, delete, ttl)
+    if isinstance(store, Typed) and are_large((), put):
+        return await _write_large(store, name, (expected, put, delete, ttl))
     put = store._trioraft_encode(put)
     await _require_level(store, name)
     try:
         return await store._trioraft_write(expected, put, delete, ttl)
     except WireError:
-        name_bad_value(put)
+        await _name_bad_value(put)
         raise
+
+
+async def _write_large(store: Map[Any], name: str, arguments: tuple[Any, ...]) -> int | None:
+    """Convert the values in a worker thread, in line with the object's other commands."""
+    put: dict[str, Any] = {}
+
+    def convert(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        put.update(encoded := store._trioraft_encode(args[1]))
+        return (args[0], encoded, *args[2:]), kwargs, None
+
+    await _require_level(store, name)
+    calls = store._trioraft
+    try:
+        version: int | None = await calls.caller.propose(
+            calls.check(name), Map._trioraft_write, arguments, {}, convert
+        )
+    except WireError:
+        await _name_bad_value(put)
+        raise
+    return version
+
+
+async def _name_bad_value(put: dict[str, Any]) -> None:
+    if are_large((), put):
+        await in_thread(partial(name_bad_value, put))
+    else:
+        name_bad_value(put)
 
 
 async def _find_many(store: Map[V], name: str, keys: Iterable[str]) -> dict[str, tuple[V, int]]:

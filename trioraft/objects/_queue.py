@@ -50,7 +50,15 @@ from ._leases import (
     release_lease,
 )
 from ._quota import WithQuota, check_room
-from ._values import StoredValueError, Typed, Values, decoding, encoding, specialize
+from ._values import (
+    StoredValueError,
+    Typed,
+    Values,
+    decode_anywhere,
+    decoding,
+    encoding,
+    specialize,
+)
 
 # NB: commands depend on these values, so changing one requires new versions of the commands.
 DELAY_MAX: Final = 10 * 365 * 86_400.0
@@ -588,7 +596,11 @@ class _TypedQueue(Typed, Queue[V]):
             "The attempt has failed, and the job becomes a dead letter if no worker can read it"
         )
         try:
-            body = self._trioraft_values.decode(job.body, job.id, None, advice)
+            decode = self._trioraft_values.decode
+            body = await decode_anywhere(decode, job.body, job.id, None, advice)
+        except trio.Cancelled:
+            await release_lease(partial(self.put_back, job.key), lease)  # noqa: ASYNC102  # shielded
+            raise
         except StoredValueError as error:
             reason = str(error).removesuffix(f". {advice}")
             await release_lease(partial(self.fail, job.key, reason, _MISFIT_DELAY), lease)

@@ -13,10 +13,11 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
+import outcome
 import trio
 
 from .._errors import ConfigError, NotAllowedError, NotLeaderError, repr_of
-from ..group import QUIET, LocalGroup
+from ..group import QUIET, LocalGroup, in_thread, is_large
 from ..replicated import LIBRARY_PREFIX, in_thread_if_long, is_waiting, open_answer
 from ._collections import Change
 from ._history import LEVEL
@@ -259,9 +260,30 @@ class TypedWatch(Watch[V]):
     def __init__(self, watched: Map[V], prefix: str, after: int | None, values: Values) -> None:
         super().__init__(watched, prefix, after)
         self._values = values
+        self._converted: dict[int, outcome.Outcome[Change[V]]] | None = None
+        """The changes of a large page, by version. None until the page has been weighed."""
+
+    async def _fill(self) -> None:
+        if not self._ready:
+            self._converted = None
+            await super()._fill()
+        if self._converted is None:
+            page = [*self._ready]
+            is_slow = is_large(plain for _, _, plain in page)
+            self._converted = await in_thread(partial(self._convert_all, page)) if is_slow else {}
 
     def _pop(self) -> Change[V]:
         version, key, plain = super()._pop()
+        if self._converted and (converted := self._converted.pop(version, None)) is not None:
+            return converted.unwrap()
+        return self._convert(version, key, plain)
+
+    def _convert_all(
+        self, page: list[tuple[int, str, Any]]
+    ) -> dict[int, outcome.Outcome[Change[V]]]:
+        return {change[0]: outcome.capture(self._convert, *change) for change in page}
+
+    def _convert(self, version: int, key: str, plain: Any) -> Change[V]:
         if plain is None:
             return Change(version, key, None)
         advice = f"To go on after this change, iterate again, or call watch(after={version})"

@@ -77,7 +77,12 @@ from ._converting import (
     is_exact as is_exact,
     needs_fields as needs_fields,
 )
-from ._large import are_large as are_large, in_thread_if_long as in_thread_if_long
+from ._large import (
+    are_large as are_large,
+    detach as detach,
+    in_thread_if_long as in_thread_if_long,
+    pack_anywhere as pack_anywhere,
+)
 from ._methods import (
     LIBRARY_PREFIX as LIBRARY_PREFIX,
     QUERY_STEP as QUERY_STEP,

@@ -6,6 +6,8 @@ from collections.abc import Coroutine, Iterable, Sequence
 from functools import partial
 from typing import Any, NamedTuple, NoReturn, TypeVar, cast, overload
 
+import trio
+
 from .._errors import (
     CommandFailedError,
     ConfigError,
@@ -16,11 +18,12 @@ from .._errors import (
     repr_of,
 )
 from .._types import GroupId
+from ..group import LONG_BYTES
 from ..sessions import LoopGuard
 from ._caller import ObjectGroup
 from ._calls import Calls
-from ._large import in_thread_if_long
-from ._methods import QUERY_STEP, Call, CallCodec, Command, Query
+from ._large import encode_if_large, in_thread_if_long, pack_anywhere
+from ._methods import QUERY_STEP, Call, CallCodec, Command, EncodedCall, Query
 from ._results import is_unknown, open_answer, version_of
 from ._steps import Step
 from ._waiting import NotYet
@@ -83,7 +86,8 @@ class Transactor:
         - BusyError: a group has too many waiting calls, messages or timers. Retry later.
         - TypeError, ConfigError, EntryTooLargeError: the steps are invalid or exceed a limit, or an
           object was not opened through this client or node.
-        - WireError: an argument or a result is not serializable.
+        - WireError: an argument or a result is not serializable, or a large value does not fit its
+          type.
         - VersionError: a group's version or feature level does not support a step.
         - NotAllowedError, GroupNotFoundError, NotLeaderError, GroupStoppedError: as for any call.
 
@@ -174,18 +178,26 @@ async def _run(steps: Sequence[Step[Any]]) -> tuple[Any, ...]:
 async def _pack(steps: Sequence[Step[Any]]) -> dict[GroupId, list[_Packed]]:
     """Return the steps by group, in ascending order of id."""
     groups: dict[GroupId, list[_Packed]] = {}
+    sizes: dict[GroupId, int] = {}
     for number, each in enumerate(steps):
+        if sum(sizes.values()) > LONG_BYTES:  # many steps may be large only together
+            await trio.lowlevel.checkpoint()
         calls, method = each._machine._trioraft, each._method
-        group = _group_of(calls)
+        group, args, kwargs = _group_of(calls), each._args, each._kwargs
+        if each._convert is not None:
+            args, kwargs, _ = await pack_anywhere(each._convert, args, kwargs)
         if isinstance(method, Command):
-            call = await calls.caller.pack_command(group, method, each._args, each._kwargs)
+            call = await calls.caller.pack_command(group, method, args, kwargs)
         else:
             query = cast("Query[..., Any]", method)
-            arguments = await calls.caller.pack_query(group, query, each._args, each._kwargs)
-            call = Call(method.name, QUERY_STEP, arguments)
-        groups.setdefault(group.id, []).append(_Packed(number, each, call))
-    for id, packed in groups.items():
-        if (size := sum(len(CallCodec().encode(each.call)) for each in packed)) > BYTES_MAX:
+            arguments = await calls.caller.pack_query(group, query, args, kwargs)
+            call = await encode_if_large(Call(method.name, QUERY_STEP, arguments))
+        encoded = EncodedCall(*call)
+        encoded.payload = CallCodec().encode(call)
+        sizes[group.id] = sizes.get(group.id, 0) + len(encoded.payload)
+        groups.setdefault(group.id, []).append(_Packed(number, each, encoded))
+    for id, size in sizes.items():
+        if size > BYTES_MAX:
             raise EntryTooLargeError(
                 f"the steps for group {id} have {size} bytes, and the limit is {BYTES_MAX}: store"
                 " large values before the transaction"

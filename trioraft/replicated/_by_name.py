@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from .._errors import CommandFailedError, VersionError, WireError, repr_of
 from .._platform import signature_of
 from ._body import Body
-from ._large import in_thread_if_long
+from ._large import encode_if_large, in_thread_if_long, pack_anywhere
 from ._methods import LIBRARY_PREFIX, Call, Query, fields_in_code
 from ._results import encode_result, encode_unknown, is_unknown, open_answer
 from ._strict import changes_stay, keeps_changes
@@ -44,14 +44,15 @@ async def call_by_name(
     """
     calls, declared = machine._trioraft, machine.declared_errors
     group = calls.check(method)
-    request = {"method": method, "args": pack(list(args), "args"), "kwargs": pack(kwargs, "kwargs")}
+    request = await pack_anywhere(partial(_pack_request, method), tuple(args), kwargs)
     answer = await calls.caller.read(group, [PREPARE, request], "linearizable")
     if is_unknown(answer) and PREPARE.encode() in answer:
         raise VersionError(
             f"the leader of group {group.id} runs a release of trioraft that cannot call a method"
             " by its name: upgrade it"
         )
-    prepared = open_answer(answer, (), method, group.id)
+    size = len(answer) if isinstance(answer, bytes) else 0
+    prepared = await in_thread_if_long(size, partial(open_answer, answer, (), method, group.id))
     if "error" in prepared:
         raise (TypeError if prepared["is_signature"] else WireError)(prepared["error"])
     name, arguments = prepared["name"], prepared["arguments"]
@@ -62,7 +63,8 @@ async def call_by_name(
     else:
         if prepared["fields"]:
             await calls.caller.check_fields(group, arguments, prepared["fields"], method)
-        answer = await calls.caller.submit(group, Call(name, prepared["version"], arguments))
+        call = Call(name, prepared["version"], arguments)
+        answer = await calls.caller.submit(group, await encode_if_large(call))
     size = len(answer) if isinstance(answer, bytes) else 0
     opening = partial(open_answer, answer, declared, method, group.id)
     try:
@@ -71,6 +73,10 @@ async def call_by_name(
         if advice := prepared.get("advice"):
             error.add_note(advice)
         raise
+
+
+def _pack_request(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+    return {"method": method, "args": pack(list(args), "args"), "kwargs": pack(kwargs, "kwargs")}
 
 
 def prepare(machine: Replicated, request: dict[str, Any]) -> bytes:

@@ -31,13 +31,11 @@ from ..sessions import LoopGuard, Session
 from ._body import Body
 from ._checking import EXCHANGE_LEVEL, needs_exchange
 from ._fields import EXTEND, FIELDS, FieldTable, covers, first_unused
-from ._large import are_large, pack_anywhere
+from ._large import are_large, encode_if_large, pack_anywhere
 from ._methods import (
     UPGRADE,
     Call,
-    CallCodec,
     Command,
-    EncodedCall,
     Query,
     fields_in_code,
     has_typed,
@@ -227,7 +225,7 @@ class ObjectCaller:
         if self._calls.level < FINISHED_LEVEL:
             await self._learn_level(group)
             arguments = await self.for_level(group, method.bodies[call.version], call.arguments)
-            call = call._replace(arguments=arguments)
+            call = await encode_if_large(call._replace(arguments=arguments))
         await self.check_fields(group, call.arguments, own, name)
         return call
 
@@ -414,11 +412,8 @@ class ObjectCaller:
         """Like `_fit`, but pack and encode large arguments in a worker thread."""
         if not are_large(args, kwargs):
             return self._fit(method, args, kwargs)
-        if (call := await pack_anywhere(partial(self._fit, method), args, kwargs)) is None:
-            return None
-        encoded = EncodedCall(*call)
-        encoded.payload = await in_thread(partial(CallCodec().encode, call))
-        return encoded
+        call = await pack_anywhere(partial(self._fit, method), args, kwargs)
+        return None if call is None else await encode_if_large(call)
 
     def _fit(
         self, method: Command[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -502,10 +497,16 @@ class ObjectCaller:
     ) -> dict[str, Any]:
         """Return typed arguments in a form that the group's feature level has."""
         await self.require_level(group, TYPED_LEVEL, body.name, " with typed arguments")
+
+        async def repack() -> dict[str, Any]:
+            run = partial(body.for_level, arguments, self._calls.level)
+            is_slow = self._calls.level < FINISHED_LEVEL and are_large((), arguments)
+            return await in_thread(run) if is_slow else run()
+
         with suppress(WireError):  # a stale query must work without a leader, so ask only if needed
-            return body.for_level(arguments, self._calls.level)
+            return await repack()
         await self.wait_level(group, FINISHED_LEVEL)
-        return body.for_level(arguments, self._calls.level)
+        return await repack()
 
     async def read(self, group: ObjectGroup, question: list[Any], level: ReadLevel) -> Outcome:
         """Send a packed query, wait while it raises `NotYet`, and return its outcome."""

@@ -8,12 +8,14 @@ import gc
 import operator
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from types import FunctionType, ModuleType
 from typing import Any, TypeVar
 
 import outcome
 
 from ..group import LONG_BYTES, in_thread, is_large
+from ._methods import Call, CallCodec, EncodedCall
 from .values import UNCHANGING
 
 T = TypeVar("T")
@@ -33,6 +35,15 @@ async def in_thread_if_long(size: int, code: Callable[[], T]) -> T:
     return await in_thread(code) if size > LONG_BYTES else code()
 
 
+async def encode_if_large(call: Call) -> Call:
+    """Return a call that the event loop can encode quickly."""
+    if getattr(call, "payload", None) or not are_large((), call.arguments):
+        return call
+    encoded = EncodedCall(*call)
+    encoded.payload = await in_thread(partial(CallCodec().encode, call))
+    return encoded
+
+
 async def pack_anywhere(
     pack: Callable[[tuple[Any, ...], dict[str, Any]], T],
     args: tuple[Any, ...],
@@ -43,7 +54,7 @@ async def pack_anywhere(
     """
     if not are_large(args, kwargs):
         return pack(args, kwargs)
-    args, kwargs = (*map(_detach, args),), {name: _detach(value) for name, value in kwargs.items()}
+    args, kwargs = (*map(detach, args),), {name: detach(value) for name, value in kwargs.items()}
 
     def attempt() -> outcome.Outcome[T] | None:
         before = _parts_of(args, kwargs)
@@ -56,7 +67,7 @@ async def pack_anywhere(
     return pack(args, kwargs) if packed is None else packed.unwrap()
 
 
-def _detach(value: Any) -> Any:
+def detach(value: Any) -> Any:
     """Copy the top level, which is fast, and is what other tasks are most likely to change."""
     return value.copy() if type(value) in (list, dict) else value
 

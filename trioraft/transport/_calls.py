@@ -51,6 +51,7 @@ from ..wire import (
     Answer,
     Ask,
     Cancel,
+    EncodedRequest,
     Failure,
     FrameReader,
     Part,
@@ -58,7 +59,9 @@ from ..wire import (
     RequestKind,
     Taken,
     decode_call,
+    decode_request,
     encode_call,
+    split_request,
 )
 from ._config import RpcServerConfig
 from ._contract import Caller, Service
@@ -423,10 +426,13 @@ class InboundCalls:
             if body == _PING_BODY:
                 link.put(PONG)
                 continue
+            if len(body) > _ALLOWANCE and self._begin_if_long(nursery, body):
+                continue
             match decode_call(body):
                 case Ask() as ask:
                     self._submit(ask, len(body))
                 case Request() as request:
+                    self._note_number(request.number)
                     self._begin(nursery, request, len(body))
                     if request.number % _TASKS_PER_CHECKPOINT == 0:
                         await trio.lowlevel.checkpoint()
@@ -492,8 +498,45 @@ class InboundCalls:
             raise WireError(f"request {number} follows request {self._newest}")
         self._newest = number
 
+    def _begin_if_long(self, nursery: trio.Nursery, body: bytes) -> bool:
+        """Start a task for a request that takes long to decode, if the service has threads for it.
+        The reader continues meanwhile, so pings and the calls of other groups do not wait.
+        """
+        thread_for = getattr(self._service, "thread_for", None)
+        if thread_for is None or (encoded := split_request(body)) is None:
+            return False
+        if (in_thread := thread_for(encoded.data)) is None:
+            return False
+        self._note_number(encoded.number)
+        if (reason := self._why_busy(len(body))) is not None:
+            self._link.put(encode_call(Failure(encoded.number, BusyError(reason))))
+        else:
+            in_flight = self._in_flight[encoded.number] = _InFlight(0, 0, is_wait=False)
+            self._count(in_flight, 1, len(body))
+            nursery.start_soon(self._decode_and_begin, nursery, encoded, in_thread)
+        return True
+
+    async def _decode_and_begin(
+        self,
+        nursery: trio.Nursery,
+        encoded: EncodedRequest,
+        in_thread: Callable[[Callable[[], Request]], Awaitable[Request]],
+    ) -> None:
+        in_flight = self._in_flight[encoded.number]
+        size = in_flight.size
+        try:
+            with in_flight.scope:
+                request = await in_thread(partial(decode_request, encoded))
+        except WireError as error:
+            self._link.put(encode_call(Failure(encoded.number, error)))
+            return
+        finally:
+            self._count(in_flight, -1, -size)
+            del self._in_flight[encoded.number]
+        if not in_flight.scope.cancel_called:
+            self._begin(nursery, request, size)
+
     def _begin(self, nursery: trio.Nursery, request: Request, size: int) -> None:
-        self._note_number(request.number)
         is_wait = _is_wait(request)
         reason = self._why_no_wait(size) if is_wait else self._why_busy(size)
         if reason is not None:

@@ -54,12 +54,16 @@ from ._call import (
     Ask as Ask,
     CallMessage as CallMessage,
     Cancel as Cancel,
+    EncodedRequest as EncodedRequest,
     Failure as Failure,
     Part as Part,
     Request as Request,
     Taken as Taken,
     decode_call as decode_call,
+    decode_request as decode_request,
     encode_call as encode_call,
+    encode_request as encode_request,
+    split_request as split_request,
 )
 from ._frame import (
     FRAME_HEADER_SIZE as FRAME_HEADER_SIZE,

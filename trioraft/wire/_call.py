@@ -48,6 +48,13 @@ class Request(NamedTuple):
     """The initial flow-control window, in parts; 0 if the client does not want a stream."""
 
 
+class EncodedRequest(NamedTuple):
+    """A large `Request`, of which a worker thread encodes or decodes all but the number."""
+
+    number: int
+    data: bytes
+
+
 class Ask(NamedTuple):
     """A client's request to a group. A node that is not the group's leader forwards it."""
 
@@ -102,7 +109,7 @@ _KINDS: Final = {int(kind): kind for kind in RequestKind}
 _METHOD: Final = re.compile("[a-z][a-z-]{0,31}")
 
 
-def encode_call(message: CallMessage) -> bytes:
+def encode_call(message: CallMessage | EncodedRequest) -> bytes:
     """Encode a message as a complete frame.
 
     Raises:
@@ -116,8 +123,9 @@ def encode_call(message: CallMessage) -> bytes:
         return encode_frame((_HEAD.pack(_IS_ANSWER, message.number), encode_value(message.value)))
     match message:
         case Request():
-            asked = [message.method, list(message.arguments), message.window]
-            return _frame(BodyKind.REQUEST, message, encode_value(asked))
+            return _frame(BodyKind.REQUEST, message, encode_request(message))
+        case EncodedRequest():
+            return _frame(BodyKind.REQUEST, message, message.data)
         case Taken():
             return _frame(BodyKind.TAKEN, message, encode_value(message.parts))
         case Cancel():
@@ -127,7 +135,25 @@ def encode_call(message: CallMessage) -> bytes:
     return _frame(BodyKind.PART, message, message.data)
 
 
-def _frame(kind: BodyKind, message: CallMessage, rest: bytes) -> bytes:
+def encode_request(request: Request) -> bytes:
+    """Return the `EncodedRequest.data` of a request."""
+    return encode_value([request.method, list(request.arguments), request.window])
+
+
+def split_request(body: bytes) -> EncodedRequest | None:
+    """Return the body of a `Request` without decoding it, and None for any other body."""
+    if len(body) < _HEAD.size or body[0] != BodyKind.REQUEST:
+        return None
+    number = checked_number(_HEAD.unpack_from(body)[1], "the number of a request", 1)
+    return EncodedRequest(number, body[_HEAD.size :])
+
+
+def decode_request(encoded: EncodedRequest) -> Request:
+    """The inverse of `encode_request`. Raises `WireError` if the request is malformed."""
+    return _read_request(encoded.number, decode_value(encoded.data))
+
+
+def _frame(kind: BodyKind, message: CallMessage | EncodedRequest, rest: bytes) -> bytes:
     return encode_frame([_HEAD.pack(kind, message.number), rest])
 
 

@@ -31,10 +31,11 @@ _CODEC: Final = CallCodec()
 def _is_ordinary(encoded: bytes) -> bool:
     """Whether a call or query certainly is not one of the exchange, which saves decoding it.
 
-    It is so if it starts as a short CBOR list with a short name. Other encodings may hide a name.
+    It is so if it starts as a short CBOR list with a name of up to 255 bytes. Other encodings may
+    hide a name.
     """
-    is_short = len(encoded) > 1 and 0x80 <= encoded[0] < 0x98 and 0x60 <= encoded[1] < 0x78
-    return is_short and not encoded.startswith(_ENCODED_PREFIX, 2)
+    is_short = len(encoded) > 2 and 0x80 <= encoded[0] < 0x98 and 0x60 <= encoded[1] <= 0x78
+    return is_short and not encoded.startswith(_ENCODED_PREFIX, 3 if encoded[1] == 0x78 else 2)
 
 
 def _begin_in(command: bytes) -> Call | None:
@@ -92,7 +93,9 @@ def own_question(client: str, question: Any) -> Any:
 
 def own_encoded_question(client: str, payload: bytes) -> bytes:
     """Like `own_question`, for an encoded query."""
-    if _is_ordinary(payload) or not is_for_outcome(question := decode_value(payload)):
+    if _is_ordinary(payload) or _OUTCOME.encode() not in payload:
+        return payload
+    if not is_for_outcome(question := decode_value(payload)):
         return payload
     return encode_value(own_question(client, question))
 

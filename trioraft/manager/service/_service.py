@@ -29,7 +29,7 @@ from ..._errors import (
     repr_of,
 )
 from ..._types import DIRECTORY, GroupKey, NodeId
-from ...group import LONG_BYTES, Postponed, RaftGroup, driver_of
+from ...group import LONG_BYTES, Postponed, RaftGroup, driver_of, in_thread, is_long
 from ...replicated import Replicated, calls_of, check_call
 from ...sessions import (
     OWNERS_LEVEL,
@@ -88,6 +88,10 @@ class NodeService:
     def is_operator(self, client: str) -> bool:
         """Whether the client with this name may use the reserved connections."""
         return self._access.is_operator(client)
+
+    def thread_for(self, data: bytes) -> Callable[[Callable[[], Any]], Awaitable[Any]] | None:
+        """Return the function through which a connection decodes `data`, or None if it is short."""
+        return in_thread if is_long(data) else None
 
     async def call(
         self, caller: Caller, method: str, arguments: Sequence[Any], send: SendPiece | None
