@@ -12,6 +12,7 @@ forwarded requests alike.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Any, Final, Literal, TypeAlias
 
 import attrs
@@ -57,7 +58,8 @@ from ..wire import RequestKind, decode_value, encode_value
 from ._context import Shared, pause
 from ._leadership import Leadership, RequestTimeouts
 from ._levels import Levels
-from ._walks import Postponed
+from ._walk_slots import in_thread
+from ._walks import LONG_BYTES, Postponed, is_large, is_long
 
 # Aliases for the per-command path: looking up an enum member is slow.
 COMMAND: Final = RequestKind.COMMAND
@@ -94,7 +96,7 @@ class Requests:
 
     def __init__(self, shared: Shared, leadership: Leadership, patience: RequestTimeouts) -> None:
         self._key, self._core, self._applier = shared.key, shared.core, shared.applier
-        self._host, self._inbox = shared.host, shared.inbox
+        self._host, self._inbox, self._tasks = shared.host, shared.inbox, shared.tasks
         self._leadership, self._timeouts = leadership, patience
         self._has_leases: Final = shared.config.lease_reads
         self.levels: Final = Levels(shared) if shared.machine._trioraft_has_levels else None
@@ -241,6 +243,10 @@ class Requests:
         """Queue a request other than a proposal."""
         if kind == _READ_INDEX:
             self._put_read(token)
+        elif kind == _QUERY and len(payload) > LONG_BYTES and is_long(payload):
+            question = Question(None, token, self._applier.queries.ask)
+            when_left(token, question.abandon)
+            self._tasks.start_soon(self._put_long_query, question, payload, name="decode a query")
         elif kind == _QUERY:
             question = Question(decode_value(payload), token, self._applier.queries.ask)
             when_left(token, question.abandon)
@@ -249,6 +255,26 @@ class Requests:
             self._put_request(self._change(decode_value(payload), token))
         elif kind == RequestKind.TRANSFER:
             self._put_request(TransferLeadership(token, _node_or_none(decode_value(payload))))
+
+    async def _put_long_query(self, question: Question, payload: bytes) -> None:
+        """Decode a query in a worker thread, and queue it. The timeout bounds the backlog."""
+        try:
+            with trio.fail_after(self._host.forward_timeout):
+                question.query = await in_thread(partial(decode_value, payload))
+        except WireError as error:
+            question.fail(error)
+        except trio.TooSlowError:
+            text = f"node {self._host.node_id} did not decode a large query in time"
+            question.fail(BusyError(f"{text}: retry later, or pass smaller arguments"))
+        except trio.Cancelled:
+            question.fail(self._leadership.stopped_error())
+            raise
+        else:
+            if self._leadership.has_stopped:
+                question.fail(self._leadership.stopped_error())
+            else:
+                self._timeouts.expect()
+                self._put_read(question)
 
     def _put_read(self, token: Token) -> None:
         if not self._inbox.put_read(token):
@@ -320,8 +346,10 @@ class Requests:
     async def _read_at_leader(self, query: Any) -> Any:
         begun = trio.current_time()
         if self._leadership.leader != self._host.node_id:
+            encode = partial(encode_value, query)
+            payload = await in_thread(encode) if is_large([query]) else encode()
             try:
-                return await self.ask(RequestKind.QUERY, encode_value(query), begun)
+                return await self.ask(RequestKind.QUERY, payload, begun)
             except OutcomeUnknownError:
                 is_long = trio.current_time() >= begun + self._host.forward_timeout
                 if not (is_long and self._applier.is_patient):
