@@ -1,4 +1,4 @@
-"""Large arguments of queries, and large typed values in batches, steps, watches and jobs, are
+"""Large arguments of queries, and large typed values in batches, watches and jobs, are
 walked in a worker thread.
 """
 
@@ -158,38 +158,16 @@ async def test_the_bad_value_of_a_large_batch_is_found_off_the_loop():
         with spying((_batches, "pack")) as seen:
             with pytest.raises(trioraft.WireError, match="'bad'"):
                 await store.put_many(items)
-            with pytest.raises(trioraft.WireError, match="'bad'"):
-                await world.client.atomically(step(store.put_many, items))
         assert seen == {"pack": False}
 
 
-async def test_large_steps_are_converted_off_the_loop_each_time_they_are_used():
-    async with two_nodes(Map[list[Item]], Queue[list[Item]]) as world:
-        (store, queue), items = world.objects, [*ITEMS]
-        with spying((_values, "to_shared")) as seen:
-            steps = (
-                step(store.put, "a", items),
-                step(store.put_many, {"b": items}),
-                step(store.get_many, ["a", "b"]),
-                step(queue.put, body=items, id="job"),
-            )
-            items.clear()
-            both = {"a": ITEMS, "b": ITEMS}
-            assert await world.client.atomically(*steps) == (1, 2, both, "job")
-            assert await world.client.atomically(*steps[:2]) == (3, 4)
-        assert seen == {"to_shared": False}
-        assert (await queue.take()).body == ITEMS
-
-
-async def test_a_small_misfit_fails_in_step_and_a_large_one_in_atomically():
+async def test_a_step_has_the_typed_value_as_it_was_when_the_step_was_made():
     async with two_nodes(Map[list[Item]]) as world:
-        (store,) = world.objects
-        with pytest.raises(trioraft.WireError, match=r"value\[1\]"):
-            step(store.put, "a", MISFIT[-2:])
-        steps = step(store.put, "a", []), step(store.put, "b", MISFIT)
-        with pytest.raises(trioraft.WireError, match=r"value\[6000\]"):
-            await world.client.atomically(*steps)
-        assert await store.count() == 0
+        (store,), items = world.objects, [*ITEMS]
+        steps = step(store.put, "a", items), step(store.put_many, {"b": items})
+        items.clear()
+        await world.client.atomically(*steps)
+        assert await store.get_many(["a", "b"]) == {"a": ITEMS, "b": ITEMS}
 
 
 async def test_a_large_query_step_is_encoded_off_the_loop():

@@ -8,9 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from ..replicated import Step, are_large, detach, step
+from ..replicated import Step, step
 from ._batches import check_write, name_bad_value, take_items, take_keys
-from ._values import Typed
 
 if TYPE_CHECKING:
     from ._map import Map
@@ -60,15 +59,6 @@ def write_if(
     items = take_items("put", {} if put is None else put)
     versions, keys = take_items("expected", expected), take_keys("delete", delete)
     check_write(versions, items, keys, ttl)
-
-    def encode(given: dict[str, Any]) -> dict[str, Any]:
-        name_bad_value(encoded := store._trioraft_encode(given))
-        return encoded
-
-    if not are_large((), items):
-        return step(store._trioraft_write, versions, encode(items), keys, ttl)
-    if isinstance(store, Typed):
-        items = {key: detach(value) for key, value in items.items()}
-    made = step(store._trioraft_write, versions, items, keys, ttl)
-    made._convert = lambda args, kwargs: ((args[0], encode(args[1]), *args[2:]), kwargs, None)
-    return made
+    items = store._trioraft_encode(items)
+    name_bad_value(items)
+    return step(store._trioraft_write, versions, items, keys, ttl)

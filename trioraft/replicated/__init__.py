@@ -79,7 +79,6 @@ from ._converting import (
 )
 from ._large import (
     are_large as are_large,
-    detach as detach,
     in_thread_if_long as in_thread_if_long,
     pack_anywhere as pack_anywhere,
 )

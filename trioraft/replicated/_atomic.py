@@ -22,7 +22,7 @@ from ..group import LONG_BYTES
 from ..sessions import LoopGuard
 from ._caller import ObjectGroup
 from ._calls import Calls
-from ._large import encode_if_large, in_thread_if_long, pack_anywhere
+from ._large import encode_if_large, in_thread_if_long
 from ._methods import QUERY_STEP, Call, CallCodec, Command, EncodedCall, Query
 from ._results import is_unknown, open_answer, version_of
 from ._steps import Step
@@ -86,8 +86,7 @@ class Transactor:
         - BusyError: a group has too many waiting calls, messages or timers. Retry later.
         - TypeError, ConfigError, EntryTooLargeError: the steps are invalid or exceed a limit, or an
           object was not opened through this client or node.
-        - WireError: an argument or a result is not serializable, or a large value does not fit its
-          type.
+        - WireError: an argument or a result is not serializable.
         - VersionError: a group's version or feature level does not support a step.
         - NotAllowedError, GroupNotFoundError, NotLeaderError, GroupStoppedError: as for any call.
 
@@ -184,8 +183,6 @@ async def _pack(steps: Sequence[Step[Any]]) -> dict[GroupId, list[_Packed]]:
             await trio.lowlevel.checkpoint()
         calls, method = each._machine._trioraft, each._method
         group, args, kwargs = _group_of(calls), each._args, each._kwargs
-        if each._convert is not None:
-            args, kwargs, _ = await pack_anywhere(each._convert, args, kwargs)
         if isinstance(method, Command):
             call = await calls.caller.pack_command(group, method, args, kwargs)
         else:

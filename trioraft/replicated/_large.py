@@ -54,7 +54,7 @@ async def pack_anywhere(
     """
     if not are_large(args, kwargs):
         return pack(args, kwargs)
-    args, kwargs = (*map(detach, args),), {name: detach(value) for name, value in kwargs.items()}
+    args, kwargs = (*map(_detach, args),), {name: _detach(value) for name, value in kwargs.items()}
 
     def attempt() -> outcome.Outcome[T] | None:
         before = _parts_of(args, kwargs)
@@ -67,7 +67,7 @@ async def pack_anywhere(
     return pack(args, kwargs) if packed is None else packed.unwrap()
 
 
-def detach(value: Any) -> Any:
+def _detach(value: Any) -> Any:
     """Copy the top level, which is fast, and is what other tasks are most likely to change."""
     return value.copy() if type(value) in (list, dict) else value
 

@@ -8,11 +8,9 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Coroutine
-from functools import partial
 from typing import Any, Final, Generic, ParamSpec, TypeVar, overload
 
 from .._errors import ConfigError, repr_of
-from ._large import are_large, detach
 from ._methods import Method
 from ._replicated import Replicated
 from .exchange import check_takes_part
@@ -28,7 +26,7 @@ _EXAMPLE: Final = "as in step(account.deposit, 5)"
 class Step(Generic[R_co]):
     """A call for `Cluster.atomically`, made by `step`. It can be used repeatedly."""
 
-    __slots__ = ("_args", "_convert", "_finish", "_kwargs", "_machine", "_method", "_name")
+    __slots__ = ("_args", "_finish", "_kwargs", "_machine", "_method", "_name")
 
     def __init__(
         self,
@@ -37,13 +35,10 @@ class Step(Generic[R_co]):
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
         finish: Callable[[Any], R_co],
-        convert: Callable[[tuple[Any, ...], dict[str, Any]], Any] | None = None,
     ) -> None:
         self._machine, self._method, self._args, self._kwargs = machine, method, args, kwargs
         self._finish = finish
         """Converts the method's result at the caller."""
-        self._convert = convert
-        """`Method.convert`, if the arguments were too large to convert them at once."""
         self._name = method.body.name
 
     def __repr__(self) -> str:
@@ -55,7 +50,7 @@ class Step(Generic[R_co]):
         def finish(result: Any) -> R:
             return convert(self._finish(result))
 
-        return Step(self._machine, self._method, self._args, self._kwargs, finish, self._convert)
+        return Step(self._machine, self._method, self._args, self._kwargs, finish)
 
 
 @overload
@@ -80,8 +75,7 @@ def step(method: Any, /, *args: Any, **kwargs: Any) -> Step[Any]:
         TypeError: `method` is anything else, or the arguments do not match its signature.
         ConfigError: the command is for operators, the object is a database, or an argument of a
             built-in type is invalid.
-        WireError: a value does not fit the type of a ``Map[T]`` or a ``Queue[T]``. A large value is
-            converted by `atomically`, which then raises this. Do not change its items before that.
+        WireError: a value does not fit the type of a ``Map[T]`` or a ``Queue[T]``.
     """
     if inspect.iscoroutine(method):
         method.close()  # prevents a second message, that it was never awaited
@@ -101,10 +95,6 @@ def step(method: Any, /, *args: Any, **kwargs: Any) -> Step[Any]:
         if found.is_operation:
             raise ConfigError(f"{name}() is for operators, and cannot be a step: call it directly")
         found.body.check(args, kwargs)
-        if getattr(found, "encoded", None) and are_large(args, kwargs):
-            convert = partial(found.convert, owner)
-            args, kwargs = (*map(detach, args),), {key: detach(kwargs[key]) for key in kwargs}
-            return Step(owner, found, args, kwargs, convert((), {})[2], convert)
         args, kwargs, finish = found.convert(owner, args, kwargs)
         return Step(owner, found, args, kwargs, finish)
     if (build := getattr(method, "_trioraft_step", None)) is None:
