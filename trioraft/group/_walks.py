@@ -49,6 +49,11 @@ class Postponed(Exception):  # not an error
         self.resume = resume
         """Returns the result of a command whose body has run. With None, the call starts over."""
 
+    def then(self, finish: Callable[[Any], Any]) -> Postponed:
+        """Return the exception for a caller that would have passed the result to `finish`."""
+        resume = self.resume
+        return self if resume is None else Postponed(lambda: finish(resume()))
+
 
 class Walkable(Protocol):
     """What a non-blocking replicated object provides to the applier."""

@@ -58,6 +58,13 @@ _AS_IS: Final = UNCHANGING - {int}
 """Types whose values are all their own packed form. An int may be too large."""
 
 
+class Unpacked(dict[str, Any]):
+    """Packed arguments, with the values that one run of `body` may use instead of unpacking."""
+
+    body: Body
+    unpacked: list[Any]
+
+
 class Body:
     """A function that runs on replicas, with the signature that calls are checked against."""
 
@@ -409,6 +416,18 @@ class Body:
             return unpack_finished(packed[1], converter, path)
         return unpack_typed(packed[1], converter, path, purpose=purpose)
 
+    def unpack_ahead(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Return arguments for one `run` at `FINISHED_LEVEL` or above, which then need not unpack
+        them. If unpacking fails, `run` repeats it, and so raises the error in its proper place.
+        """
+        ahead = Unpacked(arguments)
+        try:
+            ahead.unpacked = [self.unpack_one(name, arguments[name]) for name in self.names]
+        except Exception:  # noqa: BLE001  # see above
+            return arguments
+        ahead.body = self
+        return ahead
+
     def run(self, machine: Replicated, arguments: dict[str, Any]) -> Any:
         """Unpack the arguments, and run the body.
 
@@ -417,9 +436,12 @@ class Body:
         """
         values = []
         try:
-            for name in self.names:
-                value = arguments[name]
-                values.append(value if type(value) in UNCHANGING else unpack(value))
+            if type(arguments) is Unpacked and arguments.body is self:
+                values = arguments.unpacked
+            else:
+                for name in self.names:
+                    value = arguments[name]
+                    values.append(value if type(value) in UNCHANGING else unpack(value))
         except WireError:
             running = machine._trioraft.running
             if running and running.context and machine._trioraft.level < TYPED_LEVEL:

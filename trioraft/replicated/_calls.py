@@ -93,7 +93,9 @@ class Calls:
         self.exchange: Exchange | None = None
         """Timers, messages and transactions. It is replicated state, which most groups lack."""
         self.may_postpone = False
-        """Whether the applier is calling from the event loop, and so handles `Postponed`."""
+        """Whether the applier or a transaction calls on the event loop, and handles `Postponed`."""
+        self.drops_result = False
+        """Whether the running step has a result from an earlier run, and so needs no encoding."""
         self.loop: Loop | None = None
         """Set while the worker thread of a long walk runs commands or queries."""
         self.applied_name = ""
@@ -169,7 +171,10 @@ class Calls:
         else:
             # A built-in type that holds a large value is in a thread already.
             is_long = (
-                not body.is_built_in and type(result) not in UNCHANGING and self._is_long(result)
+                not body.is_built_in
+                and type(result) not in UNCHANGING
+                and self.may_postpone
+                and (self.drops_result or is_large((result,)))
             )
             if is_long and context is None:
                 raise Postponed
@@ -196,16 +201,6 @@ class Calls:
         if self.replay is not None:
             applying = 0 if self.exchange is None else self.exchange.applying
             self.replay.note(applying or context.index, context, body.name, error)
-
-    def _is_long(self, result: Any) -> bool:
-        """Whether a worker thread must encode a result. An entry of the exchange cannot pause
-        between its calls.
-        """
-        return (
-            self.may_postpone
-            and not (self.exchange and self.exchange.applying)
-            and is_large((result,))
-        )
 
     def _answer(self, body: Body, error: Exception, context: ApplyContext | None) -> bytes:
         """Encode an exception as a result, or re-raise it if it is not one."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from itertools import islice
 from time import perf_counter
@@ -18,14 +19,14 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import outcome
 import trio
 
-from ..group import LONG_BYTES, is_large
+from ..group import LONG_BYTES, Postponed, is_large
 from ..wire import decode_value, encode_value
+from ._methods import QUERY_STEP, Call, CallCodec, Query
 from ._state import library_attributes, read_attributes
 from ._strict import STRICT_CALL
-from .values import SortedDict
+from .values import FINISHED_LEVEL, SortedDict
 
 if TYPE_CHECKING:
-    from ._methods import Call
     from ._replicated import Replicated
 
 T = TypeVar("T")
@@ -127,6 +128,37 @@ def on_loop(machine: Replicated, code: Callable[[], T], name: str) -> T:
     """
     loop = machine._trioraft.loop
     return code() if loop is None else loop.call(code, name)
+
+
+def run_then(code: Callable[[], T], finish: Callable[[T], None]) -> None:
+    """Pass the result of `code` to `finish`: in the worker thread, if `code` is postponed."""
+    try:
+        result = code()
+    except Postponed as postponed:
+        raise postponed.then(finish) from None
+    finish(result)
+
+
+@contextmanager
+def postponing(machine: Replicated, is_allowed: bool, drops_result: bool) -> Iterator[None]:
+    """Decide whether a body with a large or needless result raises `Postponed`, or encodes it."""
+    calls = machine._trioraft
+    before, calls.may_postpone, calls.drops_result = calls.may_postpone, is_allowed, drops_result
+    try:
+        yield
+    finally:
+        calls.may_postpone, calls.drops_result = before, False
+
+
+def open_step(machine: Replicated, step: bytes) -> Call:
+    """Decode a step of a transaction for one run. A worker thread unpacks its arguments too."""
+    calls, call = machine._trioraft, CallCodec().decode(step)
+    method = machine._trioraft_methods.get(call.name)
+    if calls.loop is None or calls.level < FINISHED_LEVEL or method is None:
+        return call
+    is_query = call.version == QUERY_STEP and isinstance(method, Query)
+    body = method.bodies.get((method.in_use(calls.version) or 0) if is_query else call.version)
+    return call if body is None else call._replace(arguments=body.unpack_ahead(call.arguments))
 
 
 def keep_saved(machine: Replicated) -> Callable[[], None]:

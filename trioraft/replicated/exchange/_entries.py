@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from ..._errors import ConfigError, TransactionAbortedError, VersionError
 from ..._machine import ApplyContext
 from ..._types import GroupId
-from ...group import Condition
+from ...group import Condition, Postponed
 from ...wire import decode_value
 from .._checking import PREFIX, check_exchange
 from .._methods import Call, CallCodec
@@ -35,11 +35,17 @@ def apply_entry(machine: Replicated, call: Call, at: ApplyContext) -> bytes:
     if (apply := _ENTRIES.get(call.name.removeprefix(PREFIX))) is None:
         raise VersionError(f"this trioraft does not know the entry {call.name}: upgrade it")
     exchange = machine._trioraft.begin_exchange()
-    with exchange.applying_entry(at):
-        result = apply(exchange, at, **call.arguments)
-    if apply is _begin:
-        result = exchange.transactions.outcome(call.arguments["key"])
-    return encode_result(result, call.name)
+
+    def answer(_: object = None) -> bytes:
+        value = exchange.transactions.outcome(call.arguments["key"]) if apply is _begin else result
+        return encode_result(value, call.name)
+
+    try:
+        with exchange.applying_entry(at):
+            result = apply(exchange, at, **call.arguments)
+    except Postponed as postponed:  # only by the line, which advances after `apply`
+        raise postponed.then(answer) from None
+    return answer()
 
 
 def _begin(

@@ -28,11 +28,13 @@ from typing import TYPE_CHECKING, Any, Final
 from ..._errors import BusyError, WireError, repr_of
 from ..._machine import ApplyContext
 from ..._types import GroupId, Index
+from ...group import Postponed
 from ...wire import decode_value, encode_value
 from .._checking import EXCHANGE_LEVEL
 from .._methods import UPGRADE, Call, CallCodec
 from .._results import encode_library_error, encode_locked
 from .._state import from_records, to_records
+from .._walks import run_then
 from ..values import SortedDict, freeze_attributes
 from ._channels import LIBRARY, USER, Channels
 from ._deferred import MessageFailure, failure_in
@@ -77,6 +79,8 @@ class Exchange:
         self._failure: MessageFailure | None = None
         self._draft: tuple[Channels, Timers] | None = None
         self._applying: Index = 0
+        self._runs = 0
+        """How many more items of the line the current entry may run."""
         self.channels, self.timers = Channels(), Timers()
         self.transactions = Transactions(self, machine)
         self.line: SortedDict[Index, tuple[Any, ...]] = SortedDict()
@@ -224,9 +228,9 @@ class Exchange:
         return self._applying
 
     @contextmanager
-    def applying_entry(self, at: ApplyContext) -> Iterator[None]:
+    def applying_entry(self, at: ApplyContext, runs: int = _RUNS_MAX) -> Iterator[None]:
         """Wrap an entry of this package, and let the line advance after it."""
-        self._applying = at.index
+        self._applying, self._runs = at.index, runs
         try:
             yield
             self.advance(at)
@@ -239,8 +243,13 @@ class Exchange:
         return bool(self.line) and self.transactions.lock is None
 
     def advance(self, at: ApplyContext) -> None:
-        """Run items from the front of the line, as long as they can."""
-        for _ in range(_RUNS_MAX):
+        """Run items from the front of the line, as long as they can.
+
+        Raises:
+            Postponed: a result is large. Resuming finishes its item, and runs the others.
+        """
+        while self._runs:
+            self._runs -= 1
             if self.transactions.lock is not None or (first := self.line.first()) is None:
                 return
             joined, (kind, *item) = first
@@ -249,34 +258,49 @@ class Exchange:
                 return
             self.leave(joined)
             self.last_index, turn = index + count - 1, at._replace(index=index)
-            if kind == "steps":
-                self.transactions.prepare(turn, at, *item)
-            elif kind == "message":
-                self._run_message(turn, *item)
-            else:
-                self._run_timer(turn, *item)
+            try:
+                if kind == "steps":
+                    self.transactions.prepare(turn, at, *item)
+                elif kind == "message":
+                    self._run_message(turn, *item)
+                else:
+                    self._run_timer(turn, *item)
+            except Postponed as postponed:
+                raise Postponed(partial(self._resume, postponed.resume, at)) from None
+
+    def _resume(self, finish_item: Any, at: ApplyContext) -> None:
+        with self.applying_entry(at, self._runs):
+            finish_item()
 
     def _run_message(
         self, at: ApplyContext, source: GroupId, encoded: bytes, handler: bytes | None
     ) -> None:
         call = CallCodec().decode(encoded)
+
+        def finish(failure: MessageFailure | None) -> None:
+            if failure is not None:
+                self.tell(source, ["failed", call.name, handler, *failure], at)
+
         if (error := self.overload(call, 2)) is not None:
-            failure: MessageFailure | None = MessageFailure.of(error)
+            finish(MessageFailure.of(error))
         else:
-            failure = failure_in(self._machine._trioraft_apply(call, at))
-        if failure is not None:
-            self.tell(source, ["failed", call.name, handler, *failure], at)
+            run = partial(self._machine._trioraft_apply, call, at)
+            run_then(run, lambda answer: finish(failure_in(answer)))
 
     def _run_timer(self, at: ApplyContext, id: str, encoded: bytes) -> None:
         if (timer := self.timers.remove(id)) is None:
             return
+
+        def finish(answer: bytes) -> None:
+            if (failure := failure_in(answer)) is not None:
+                self.record_failure(timer.describe(), failure, at)
+
+        run = partial(self._machine._trioraft_apply, CallCodec().decode(encoded), at)
         self._failure = timer.failure and MessageFailure(*timer.failure)
         try:
-            answer = self._machine._trioraft_apply(CallCodec().decode(encoded), at)
+            run_then(run, finish)
         finally:
             self._failure = None
-        if (failure := failure_in(answer)) is not None:
-            self.record_failure(timer.describe(), failure, at)
 
     # --- failures ---------------------------------------------------------------------------------
 

@@ -15,18 +15,20 @@ between. Each group remembers the keys of the latest transactions, and ignores t
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from ..._errors import BusyError, RaftError, TransactionAbortedError, explain
 from ..._machine import ApplyContext
 from ..._types import GroupId, Index, Term
+from ...group import Postponed, is_long
 from ...wire import decode_value, encode_value
 from .._checking import BYTES_MAX
-from .._methods import QUERY_STEP, CallCodec
+from .._methods import QUERY_STEP, Call, CallCodec
 from .._results import encode_library_error, is_result, is_success
 from .._state import library_attributes, read_attributes, write_attributes
-from .._walks import keep_saved, on_loop
+from .._walks import keep_saved, on_loop, open_step, postponing, run_then
 from ..values import EXACT_LEVEL, Copier, SortedDict, freeze_attributes
 from ._channels import LIBRARY, LIBRARY_MESSAGES_MAX, key_of
 
@@ -76,6 +78,29 @@ class Lock(NamedTuple):
     def awaited(self) -> GroupId:
         """The group whose vote or decision this one waits for."""
         return self.others[len(self.answers) - 1][0] if self.others else self.coordinator
+
+
+class _Trial:
+    """The progress of a trial. Large results interrupt it: the steps are undone, and a worker
+    thread takes over. If more steps follow, the earlier ones run again before them.
+    """
+
+    def __init__(self, steps: Steps, turn: ApplyContext) -> None:
+        self.steps, self.turn = steps, turn
+        self.answers: list[bytes] = []
+        self.begun = 0
+        """How many of the steps have run at least once."""
+        self.encode: Callable[[], bytes] | None = None
+        """Returns the next answer, after an interruption."""
+
+    def add(self, answer: bytes) -> None:
+        if sum(map(len, self.answers)) + len(answer) > BYTES_MAX:
+            answer = _aborted(f"the results of one group exceed {BYTES_MAX} bytes")
+        self.answers.append(answer)
+
+    @property
+    def is_over(self) -> bool:
+        return len(self.answers) == len(self.steps) or not all(map(is_success, self.answers[-1:]))
 
 
 class Transactions:
@@ -175,22 +200,25 @@ class Transactions:
             turn: the context of its first step.
         """
         if others is None:
-            self._record(at, key, True, [[self._run(steps[0], turn)]])
+            run = partial(self._run, open_step(self._machine, steps[0]), turn)
+            run_then(run, lambda answer: self._record(at, key, True, [[answer]]))
             return
         if (reason := self._obstacle(at, coordinator, others)) is not None:
             self._vote_no(at, key, coordinator, [_aborted(reason)])
             return
-        answers = self._try(steps, turn)
-        if not is_success(answers[-1]):
-            self._vote_no(at, key, coordinator, answers)
-            return
         level = self._machine._trioraft.level
         lock = Lock(key, coordinator, steps, turn.index, turn.term, turn.time, level, others)
+        run_then(partial(self._try, steps, turn), partial(self._vote, at, lock))
+
+    def _vote(self, at: ApplyContext, lock: Lock, answers: list[bytes]) -> None:
+        if not is_success(answers[-1]):
+            self._vote_no(at, lock.key, lock.coordinator, answers)
+            return
         self.lock = tuple(lock)
-        if coordinator == at.group_id:
+        if lock.coordinator == at.group_id:
             self._count_vote(at, lock, True, answers)
         else:
-            self._exchange.tell(coordinator, ["vote", key, True, answers], at)
+            self._exchange.tell(lock.coordinator, ["vote", lock.key, True, answers], at)
 
     def _obstacle(self, at: ApplyContext, coordinator: GroupId, others: Plan) -> str | None:
         """Return why this group cannot take part in a transaction, if so."""
@@ -204,46 +232,72 @@ class Transactions:
 
     def _try(self, steps: Steps, turn: ApplyContext) -> list[bytes]:
         """Run steps until one fails, undo them, and return their results."""
-        machine = self._machine
-        undo, failure = None, None
-        try:
-            is_needless = not machine._trioraft.is_strict and all(map(self._is_query, steps))
-            undo = None if is_needless else _save(machine)
-        except Exception as error:  # noqa: BLE001  # classified below, outside this block
-            failure = error
-        if failure is not None:
-            if not is_result(failure, machine._trioraft_is_local):
-                raise failure
-            text = f"the state of group {turn.group_id} cannot be copied: {explain(failure)}"
-            return [_aborted(text)]
-        # One step of the event loop, so that no task sees the uncommitted state.
-        name = f"a step of {type(machine).__name__} in atomically"
-        return on_loop(machine, partial(self._run_and_undo, steps, turn, undo), name)
+        return self._continue(_Trial(steps, turn))
+
+    def _continue(self, trial: _Trial) -> list[bytes]:
+        machine, calls = self._machine, self._machine._trioraft
+        while True:
+            if trial.begun and calls.may_postpone and not trial.is_over:
+                raise Postponed(partial(self._continue, trial))
+            if (encode := trial.encode) is not None:
+                trial.encode = None
+                trial.add(encode())
+            if trial.is_over:
+                return trial.answers
+            steps = [open_step(machine, step) for step in trial.steps]
+            undo, failure = None, None
+            try:
+                is_needless = not calls.is_strict and all(
+                    one.version == QUERY_STEP for one in steps
+                )
+                undo = None if is_needless else _save(machine)
+            except Exception as error:  # noqa: BLE001  # classified below, outside this block
+                failure = error
+            if failure is not None:
+                if not is_result(failure, machine._trioraft_is_local):
+                    raise failure
+                group_id = trial.turn.group_id
+                text = f"the state of group {group_id} cannot be copied: {explain(failure)}"
+                return [_aborted(text)]
+            # One step of the event loop, so that no task sees the uncommitted state.
+            run = partial(self._run_and_undo, trial, steps, undo, _may_interrupt(machine, undo))
+            on_loop(machine, run, _name_of_step(machine))
 
     def _run_and_undo(
-        self, steps: Steps, turn: ApplyContext, undo: Callable[[], None] | None
-    ) -> list[bytes]:
-        machine, answers = self._machine, list[bytes]()
+        self, trial: _Trial, steps: list[Call], undo: Callable[[], None] | None, may_interrupt: bool
+    ) -> None:
+        machine, turn, known = self._machine, trial.turn, len(trial.answers)
         # NB: a built-in type builds new local state for the trial. Keeping that would restart the
         # ages of all leases, so they would never expire under a stream of transactions.
         calls = machine._trioraft
-        local, calls.local, self._is_trial = calls.local, None, True
+        local, calls.local, self._is_trial, replay = calls.local, None, True, calls.replay
         try:
-            for index, step in enumerate(steps, turn.index):
-                answers.append(self._run(step, turn._replace(index=index)))
+            for number, step in enumerate(steps):
+                # A replay is compared by the number of each run, so a repeated one must not count.
+                calls.replay = None if number < trial.begun else replay
+                trial.begun, answer, encode = max(trial.begun, number + 1), None, None
+                try:
+                    with postponing(machine, may_interrupt, number < known):
+                        answer = self._run(step, turn._replace(index=turn.index + number))
+                except Postponed as postponed:
+                    encode = postponed.resume
+                if number < known:
+                    continue
                 if self._trial_error is not None:
-                    answers[-1] = encode_library_error(self._trial_error)
-                elif sum(map(len, answers)) > BYTES_MAX:
-                    answers[-1] = _aborted(f"the results of one group exceed {BYTES_MAX} bytes")
-                if not is_success(answers[-1]):
+                    trial.answers.append(encode_library_error(self._trial_error))
+                elif answer is not None:
+                    trial.add(answer)
+                else:  # a journal undoes in place, which may change the result
+                    trial.encode = encode if calls.journal is None else None
+                    break
+                if trial.is_over or (may_interrupt and is_long(b"".join(trial.answers[known:]))):
                     break
         finally:
-            self._is_trial, self._trial_error = False, None
+            self._is_trial, self._trial_error, calls.replay = False, None, replay
             self._exchange.end_draft(is_kept=False)
             if undo is not None:
                 undo()
             calls.local = local
-        return answers
 
     def fail_trial(self, error: RaftError) -> None:
         """Make a running trial fail, even if its body catches this error, which the commit would
@@ -255,8 +309,7 @@ class Transactions:
     def _is_query(self, step: bytes) -> bool:
         return CallCodec().decode(step).version == QUERY_STEP
 
-    def _run(self, step: bytes, at: ApplyContext) -> bytes:
-        call = CallCodec().decode(step)
+    def _run(self, call: Call, at: ApplyContext) -> bytes:
         if not self._is_committing and (error := self._exchange.overload(call, 1)) is not None:
             return encode_library_error(error)
         return self._machine._trioraft_apply(call, at, may_query=True)
@@ -325,14 +378,25 @@ class Transactions:
             store._trioraft_end_history(boundary[0], boundary[1] and not is_committed)
 
     def _commit(self, at: ApplyContext, lock: Lock) -> None:
-        calls = self._machine._trioraft
+        machine, calls = self._machine, self._machine._trioraft
         level, calls.level, self._is_committing = calls.level, lock.level, True
         try:
-            for index, step in enumerate(lock.steps, lock.first):
-                if not self._is_query(step):
-                    self._run(step, at._replace(index=index, term=lock.term, time=lock.time))
+            commands = [
+                (open_step(machine, step), at._replace(index=index, term=lock.term, time=lock.time))
+                for index, step in enumerate(lock.steps, lock.first)
+                if not self._is_query(step)
+            ]
+            run = partial(self._run_commands, commands, _uses_loop(machine))
+            # One step of the event loop, so that no task sees a part of the transaction.
+            on_loop(machine, run, _name_of_step(machine))
         finally:
             calls.level, self._is_committing = level, False
+
+    def _run_commands(self, commands: list[tuple[Call, ApplyContext]], skips_results: bool) -> None:
+        with postponing(self._machine, skips_results, drops_result=True):  # the trial had them
+            for call, turn in commands:
+                with suppress(Postponed):
+                    self._run(call, turn)
 
     def _record(
         self, at: ApplyContext, key: int, is_committed: bool, answers: Sequence[Sequence[bytes]]
@@ -354,6 +418,26 @@ class Transactions:
 
 def _aborted(reason: str) -> bytes:
     return encode_library_error(TransactionAbortedError(f"{reason}. Nothing was changed"))
+
+
+def _name_of_step(machine: Replicated) -> str:
+    return f"a step of {type(machine).__name__} in atomically"
+
+
+def _uses_loop(machine: Replicated) -> bool:
+    """Whether a node runs the object on its event loop, apart from long walks."""
+    return machine._trioraft.may_postpone or machine._trioraft.loop is not None
+
+
+def _may_interrupt(machine: Replicated, undo: Callable[[], None] | None) -> bool:
+    """Whether a large result may interrupt a trial. A custom `load` could change that result, and
+    after an inexact copy the steps could have other results.
+    """
+    calls = machine._trioraft
+    if calls.journal is not None:  # in a thread already, the whole trial runs there
+        return calls.may_postpone
+    is_exact = undo is None or (machine._trioraft_saves_attributes() and calls.level >= EXACT_LEVEL)
+    return is_exact and _uses_loop(machine)
 
 
 def _save(machine: Replicated) -> Callable[[], None]:
