@@ -56,15 +56,23 @@ class Recorder:
             calls = calls_of(machine)
             if not command.name.startswith(PREFIX) or calls not in self._replicas:
                 return apply(machine, command, context)
-            self._in_exchange.add(calls)
-            try:
-                answer = apply(machine, command, context)
-            finally:
-                self._in_exchange.remove(calls)
-            self._replicas[calls].note(
-                command, comparable_entry(command, answer), context, calls.level
-            )
-            return answer
+
+            def run_and_note(code: Callable[[], bytes]) -> bytes:
+                self._in_exchange.add(calls)
+                try:
+                    answer = code()
+                except Postponed as postponed:
+                    if (resume := postponed.resume) is not None:
+                        postponed.resume = lambda: run_and_note(resume)
+                    raise
+                finally:
+                    self._in_exchange.remove(calls)
+                self._replicas[calls].note(
+                    command, comparable_entry(command, answer), context, calls.level
+                )
+                return answer
+
+            return run_and_note(lambda: apply(machine, command, context))
 
         with (
             patch.object(RemoteGroup, "__init__", init_and_listen),
