@@ -25,6 +25,7 @@ from trioraft.replicated import (
     _caller,
     _calls,
     _checking,
+    _journal,
     _methods,
     _migrations,
     _replicated,
@@ -315,7 +316,11 @@ async def test_a_strict_group_with_rolled_back_code_undoes_a_body_on_the_loop():
         assert stock.rows == [1]
 
 
-async def test_a_strict_group_leaves_the_loop_after_a_slow_command_while_a_value_is_large():
+async def test_a_strict_group_leaves_the_loop_after_a_slow_command_while_a_value_is_large(
+    monkeypatch,
+):
+    monkeypatch.setattr(_journal, "_WEIGH_SECONDS", 60)  # or `grow` could move it already
+
     class Growing(StrictStock):
         @trioraft.command
         def grow(self, count: int):

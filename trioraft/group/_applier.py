@@ -421,6 +421,8 @@ class Applier:
         """
         walk = self.begin_walk()
         walk.entry, walk.resume = entry, postponed.resume
+        if postponed.resume is None and self._calls.is_strict and (walkable := self.walkable):
+            walk.begin_survey(walkable)  # the command may build a large value
         # The state may be ahead of `applied_index` already.
         self._is_busy, self._moved_at = True, trio.current_time()
         self.wake()

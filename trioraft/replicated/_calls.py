@@ -159,6 +159,8 @@ class Calls:
                 result = self.journal.run(body, arguments)
             else:  # the journal records one thread
                 result = self.loop.call(partial(self.journal.run, body, arguments), body.name)
+        except Postponed:
+            raise
         except MismatchError as error:
             if context is None:
                 return encode_unknown(f"{error}, in the code of the replica that was asked")

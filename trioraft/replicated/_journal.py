@@ -17,10 +17,12 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from time import perf_counter
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Final
 
 from .._errors import WireError
+from ..group import Postponed, is_large
 from ..wire import encode_value
 from ._journaled import SEPARATING, Changes, has_constant_keys
 from ._state import pack_attributes, read_attributes, write_attributes
@@ -32,6 +34,9 @@ if TYPE_CHECKING:
 
 _NOT_COPIED: Final = IMMUTABLE | {MethodType}
 _NOTHING: Final[dict[str, Any]] = {}
+
+_WEIGH_SECONDS: Final = 0.002
+"""What a slower body has touched is weighed. Settling takes up to 30 times as long as building."""
 
 
 class UndoError(BaseException):
@@ -79,6 +84,7 @@ class Journal:
 
         Raises:
             WireError: the body has left a value in the state that cannot be there.
+            Postponed: settling would be a long walk. The command is undone, and must start over.
             BaseException: whatever the body raises.
         """
         machine = self._machine
@@ -88,7 +94,10 @@ class Journal:
             self._before = self._stored.copy()
         self._thread = threading.get_ident()
         try:
+            begun = perf_counter()
             result = body.run(machine, arguments)
+            if perf_counter() - begun > _WEIGH_SECONDS and not is_trial and self._is_long(body):
+                raise Postponed
             self.settle()
             is_kept = True
         finally:
@@ -97,6 +106,24 @@ class Journal:
                 self.end(is_kept=is_kept)
                 calls.end_draft(exchange, is_kept=is_kept)
         return result
+
+    def _is_long(self, body: Body) -> bool:
+        """Whether the running command should start over in a worker thread. An entry of the
+        exchange cannot, because it has changed more than the attributes.
+        """
+        machine, calls = self._machine, self._machine._trioraft
+        if not (calls.may_postpone and machine._trioraft_is_strict) or body.is_built_in:
+            return False
+        if calls.exchange is not None and calls.exchange.applying:
+            return False
+        touched = [
+            value
+            for name, value in read_attributes(machine).items()
+            if self._stored.get(name) is not value and id(value) not in self._changes
+        ]
+        with self.paused():
+            touched += [each.items[key] for each in self._open for key in each.fresh]
+        return is_large([touched])
 
     def use(self, name: str, value: Any) -> Any:
         """Return what the caller gets for an attribute whose stored value is `value`."""

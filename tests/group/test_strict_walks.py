@@ -1,0 +1,37 @@
+"""A strict command that builds a large value from small arguments leaves the event loop."""
+
+from __future__ import annotations
+
+import pytest
+
+import trioraft
+from tests.atomic.kit import two_nodes
+from tests.group.test_walks import applier_of, spying
+from trioraft.replicated import _journal
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
+
+class Builder(trioraft.Replicated, strict=True):
+    def __init__(self):
+        self.runs, self.rows, self.tables = 0, [], {}
+
+    @trioraft.command
+    def build(self, count: int, is_nested: bool):
+        self.runs += 1
+        rows = self.tables.setdefault("a", []) if is_nested else self.rows
+        rows.extend({"id": number} for number in range(count))
+        return self.runs, len(rows)
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_a_large_new_value_is_settled_off_the_loop_and_counts_once(is_nested, monkeypatch):
+    monkeypatch.setattr(_journal, "_WEIGH_SECONDS", -1)
+    async with two_nodes(Builder) as world:
+        (builder,) = world.objects
+        assert await builder.build(1, is_nested) == (1, 1)
+        assert applier_of(world).walk is None
+        with spying((_journal, "check_storable")) as seen:
+            assert await builder.build(6000, is_nested) == (2, 6001)
+        assert seen == {"check_storable": False}
+        assert applier_of(world).walk is not None
