@@ -179,3 +179,10 @@ async def test_repeated_steps_do_not_count_in_the_comparison_of_a_replay(monkeyp
         await restart(world, again := Table())
         assert await again.report(0) == []
         assert len(again.log) == 2
+
+
+async def test_a_node_checks_the_large_steps_of_a_client_off_the_loop():
+    async with two_nodes(Table) as world:
+        with spying((_methods, "decode_value")) as seen:
+            await world.client.atomically(step(world.objects[0].store, [Item(1)] * 20_000))
+        assert seen == {"decode_value": False}

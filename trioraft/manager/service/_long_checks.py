@@ -17,6 +17,7 @@ from ..._errors import BusyError
 from ..._types import GroupKey
 from ...group import LONG_BYTES, Postponed, in_thread, is_long
 from ...replicated import Replicated
+from ...replicated.exchange import PREFIX
 from ...transport import Caller, Reply
 from ...wire import Ask, RequestKind
 
@@ -40,10 +41,15 @@ Submit: TypeAlias = Callable[[Caller, Ask, Reply, WalkFunction], None]
 """Submits a request or fails its reply, unless it raises `Postponed`."""
 
 
+def _is_long(call: bytes) -> bool:
+    """Like `is_long`, but the long strings of a transaction are calls, which get decoded too."""
+    return is_long(call) or (len(call) > LONG_BYTES and PREFIX.encode() in call[:16])
+
+
 def _walk_if_short(
     function: Callable[..., T], machine: Replicated, data: bytes, /, *rest: Any, **options: Any
 ) -> T:
-    if len(data) > LONG_BYTES and is_long(data):
+    if len(data) > LONG_BYTES and _is_long(data):
         raise Postponed
     return function(machine, data, *rest, **options)
 
@@ -64,7 +70,7 @@ class _LongWalks:
         **options: Any,
     ) -> T:
         run, key = partial(function, machine, data, *rest, **options), (function, id(machine), data)
-        if not is_long(data):
+        if not _is_long(data):
             return run()
         if key not in self._results:
             raise Postponed(lambda: self._results.setdefault(key, run()))
