@@ -13,7 +13,8 @@ level  adds
 3      waiting in line for locks and jobs, `Queue.put_new`, and operations on several keys of a map
 4      timers, messages and transactions across groups
 5      strict groups, finished values, exact trials, the types of pathlib, ipaddress and numpy,
-       secrets, and the limit for wide SQL rows
+       secrets, the limit for wide SQL rows, dead letters, messages that wait for a full queue,
+       timers that are due in the past, and the marks of unavailable participants
 =====  =============================================================================================
 
 A released level never changes, because entries must replay under the level they were logged at.

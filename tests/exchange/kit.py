@@ -3,7 +3,13 @@
 import trioraft
 from trioraft import command, query
 from trioraft.replicated import LIBRARY_PREFIX, QUERY_STEP, Call, CallCodec, Query, open_answer
-from trioraft.replicated.exchange import PREFIX, MessageFailure, resolve
+from trioraft.replicated.exchange import (
+    LETTERS_LEVEL,
+    PREFIX,
+    MessageFailure,
+    ReturnAddress,
+    resolve,
+)
 from trioraft.wire import decode_value, encode_value
 
 
@@ -154,6 +160,11 @@ class Group:
                 message, failure = decode_value(sent.payload), None
                 if message[0] == "call":
                     call = resolve(target.machine, message[1])
+                    if message[2] is None and self.exchange.has_letters:
+                        is_failed = isinstance(call, MessageFailure)
+                        is_needed = is_failed or target.machine._trioraft.level < LETTERS_LEVEL
+                        kept = message[1] if is_needed else None
+                        message[2] = ReturnAddress(channel.target, kept, not is_failed).encode()
                     if isinstance(call, MessageFailure):
                         failure = [*call]
                     else:

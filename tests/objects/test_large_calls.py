@@ -155,9 +155,8 @@ async def test_a_typed_batch_is_converted_off_the_loop_and_is_not_overtaken():
 async def test_the_bad_value_of_a_large_batch_is_found_off_the_loop():
     async with two_nodes(Map) as world:
         (store,), items = world.objects, {"good": ROWS, "bad": object()}
-        with spying((_batches, "pack")) as seen:
-            with pytest.raises(trioraft.WireError, match="'bad'"):
-                await store.put_many(items)
+        with spying((_batches, "pack")) as seen, pytest.raises(trioraft.WireError, match="'bad'"):
+            await store.put_many(items)
         assert seen == {"pack": False}
 
 

@@ -34,7 +34,7 @@ from .._errors import (
     explain,
     repr_of,
 )
-from ..replicated import NotYet, SortedDict, checked, command, of_library, query
+from ..replicated import Call, NotYet, SortedDict, checked, command, of_library, query
 from ._collections import take_page
 from ._dispatch import Dispatch, LogClock
 from ._leases import (
@@ -96,6 +96,9 @@ _LINE: Final = "trioraft.queue"
 
 _FAN_OUT: Final = 2
 """How many workers per replica are woken by one that leaves due jobs behind."""
+
+_PUTS: Final = ("Queue.put", "Queue.put_new")
+"""A message for these bodies waits for room. One that overrides them may not need any."""
 
 _KEYS: Final = random.SystemRandom()
 
@@ -248,6 +251,13 @@ class Queue(WithQuota, Generic[V]):
         *Cancellation:* the job may still be added. Calling again with its id then returns None.
         """
         return self._trioraft_add(body, delay, id)
+
+    def _trioraft_room(self, call: Call) -> int | None:
+        """Return how many calls like this one fit, if a message for it is to wait for room."""
+        method = self._trioraft_methods.get(call.name)
+        body = None if method is None else method.bodies.get(call.version)
+        is_put = body is not None and body.is_built_in and body.name in _PUTS
+        return self._size - len(self._jobs) - len(self._dead) if is_put else None
 
     def _trioraft_add(self, body: V, delay: float, id: str) -> str | None:
         check_seconds("delay", delay, 0, DELAY_MAX)

@@ -33,6 +33,11 @@ if TYPE_CHECKING:
 EXCHANGE_LEVEL: Final = 4
 """The feature level of timers, messages and transactions."""
 
+LETTERS_LEVEL: Final = 5
+"""The feature level of dead letters, messages that wait for a queue, timers that are due in the
+past, and unavailable participants.
+"""
+
 PREFIX: Final = "trioraft/"
 """The names of their entries and queries start with this."""
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Any, Final, ParamSpec
 
 from .._errors import ConfigError, check_seconds, check_whole, repr_of
 from .._machine import ApplyContext
 from .._types import GroupId
-from ._checking import check_exchange
+from ._checking import LETTERS_LEVEL, check_exchange
 from ._journaled import SEPARATING
 from ._methods import Command, Query
 from ._waiting import check_topic
@@ -45,11 +46,13 @@ class CommandContext(ApplyContext):
     def call_later(
         self, delay: float, method: Command[P, Any], /, *args: P.args, **kwargs: P.kwargs
     ) -> None:
-        """Call a command of this object once, when `time` has advanced by `delay` seconds.
+        """Call a command of this object once, when `time` has advanced by `delay` seconds. With a
+        negative delay, it is due at once. If the call fails, it becomes a dead letter.
 
         Raises:
             TypeError, WireError: the arguments do not fit the method.
-            ConfigError: `delay` is negative or above 100 years, or this object is a database.
+            ConfigError: `delay` is above 100 years, or negative below feature level 5; or this
+                object is a database.
             EntryTooLargeError: the arguments exceed 1 MiB.
             BusyError: the group has far too many timers. Usually, the command is rejected before
                 its body runs.
@@ -75,7 +78,9 @@ class CommandContext(ApplyContext):
         self, group: GroupId | str, method: Command[P, Any], /, *args: P.args, **kwargs: P.kwargs
     ) -> SentMessage:
         """Call a command of another group, given by id or name, exactly once. Messages to one
-        address are applied in the order in which they were sent. The result is discarded.
+        address are applied in the order in which they were sent. The result is discarded. Without
+        `SentMessage.on_error`, the message waits while its target is a full `Queue`, and becomes a
+        dead letter of this group if it fails.
 
         For a built-in type, name the value type, as in ``Queue[Mail].put``. A bare ``Queue.put``
         takes serializable values, but does not pass mypy.
@@ -99,6 +104,9 @@ class CommandContext(ApplyContext):
         return None if self._calls.exchange is None else self._calls.exchange.failure
 
     def _set_timer(self, name: str | None, delay: float, *call: Any) -> None:
+        is_past = type(delay) in (int, float) and -math.inf < delay < 0
+        if is_past and self._calls.level >= LETTERS_LEVEL:
+            delay = 0
         check_seconds("delay", delay, 0, DELAY_MAX)
         deferred = self._defer_own(*call)
         exchange, command = self._exchange()

@@ -20,14 +20,16 @@ _FIELDS_FORMAT: Final = 3
 """The header ends with a quota or None, and the fields in use."""
 _EXCHANGE_FORMAT: Final = 4
 """Like format 3, and the records of the exchange follow the header."""
-_STRICT_FORMAT: Final = 5
-"""The group is strict. Like format 3, and then whether the records of the exchange follow."""
+_FLAGS_FORMAT: Final = 5
+"""The group has state of feature level 5. Like format 3, and then whether the records of the
+exchange follow, and whether the group is strict.
+"""
 _HEADERS: Final[dict[int, list[list[type]]]] = {
     _FIRST_FORMAT: [[]],
     _QUOTA_FORMAT: [[int]],
     _FIELDS_FORMAT: [[int, dict], [NoneType, dict]],
     _EXCHANGE_FORMAT: [[int, dict], [NoneType, dict]],
-    _STRICT_FORMAT: [[NoneType, dict, bool]],
+    _FLAGS_FORMAT: [[int, dict, bool, bool], [NoneType, dict, bool, bool]],
 }
 """The types that may follow the version in the header, by format."""
 
@@ -48,8 +50,8 @@ class Header(NamedTuple):
 def header_of(calls: Calls) -> list[Any]:
     """Return the header of a snapshot, in the oldest format that can hold it."""
     has_exchange, both = calls.exchange is not None, [calls.quota, calls.fields]
-    if calls.is_strict:
-        form, rest = _STRICT_FORMAT, [*both, has_exchange]
+    if calls.is_strict or (calls.exchange is not None and calls.exchange.has_added_state):
+        form, rest = _FLAGS_FORMAT, [*both, has_exchange, calls.is_strict]
     elif has_exchange or calls.fields:
         form, rest = _EXCHANGE_FORMAT if has_exchange else _FIELDS_FORMAT, both
     else:
@@ -78,11 +80,11 @@ def read_header(record: Any, kind: type[Replicated]) -> Header:
         )
     if [*map(type, rest)] not in _HEADERS[form]:
         raise WireError(f"the snapshot header does not match its format, {form}")
-    is_strict = form == _STRICT_FORMAT
+    has_exchange, is_strict = rest[2:] or (form == _EXCHANGE_FORMAT, False)
     return Header(
         version,
         quota=rest[0] if rest else None,
         fields=check_table(rest[1]) if form >= _FIELDS_FORMAT else {},
-        has_exchange=rest[2] if is_strict else form == _EXCHANGE_FORMAT,
+        has_exchange=has_exchange,
         is_strict=is_strict,
     )

@@ -14,7 +14,8 @@ import trio
 
 from ..._errors import RaftError, explain
 from ..._wakeup import Wakeup
-from ...replicated.exchange import Exchange, Lock
+from ...replicated import calls_of
+from ...replicated.exchange import LETTERS_LEVEL, Exchange, Lock
 from ._firing import Firing
 from ._replica import BATCH_MAX, Replica
 from ._routes import Routes, UnusableTargetError
@@ -23,6 +24,10 @@ from ._tasks import Tasks
 
 TRANSACTION_TIMEOUT: Final = 10.0
 """Seconds after which a coordinator's leader aborts an undecided transaction."""
+
+_PROBE_SECONDS: Final = 2.0
+_PROBE_PAUSE: Final = 0.25
+"""For the last seconds of that timeout, the leader asks the participant why it has not voted."""
 
 INQUIRY_INTERVAL: Final = 3.0
 """Seconds between a locked participant's attempts to contact its coordinator."""
@@ -105,15 +110,42 @@ class Courier:
         now, is_own = trio.current_time(), lock.coordinator == self._replica.id
         if self._lock != (lock.key, lock.first):
             self._lock, self.lock_problem = (lock.key, lock.first), None
-            self._lock_deadline = now + (TRANSACTION_TIMEOUT if is_own else INQUIRY_INTERVAL)
+            self._lock_deadline = now + (
+                TRANSACTION_TIMEOUT - _PROBE_SECONDS if is_own else INQUIRY_INTERVAL
+            )
         elif now >= self._lock_deadline:
-            self._lock_deadline = math.inf
-            self._tasks.start(partial(self._abort if is_own else self._inquire, lock))
+            deadline, self._lock_deadline = self._lock_deadline + _PROBE_SECONDS, math.inf
+            abort = partial(self._abort, lock, deadline)
+            self._tasks.start(abort if is_own else partial(self._inquire, lock))
         return self._lock_deadline
 
-    async def _abort(self, lock: Lock) -> None:
-        reason = f"group {lock.awaited} did not vote within {TRANSACTION_TIMEOUT:g} s"
-        await self._replica.propose("abort", key=lock.key, reason=reason)
+    async def _abort(self, lock: Lock, deadline: float) -> None:
+        """Abort a transaction at the deadline, unless it ends before."""
+        may_mark = calls_of(self._replica.machine).level >= LETTERS_LEVEL
+        with trio.move_on_at(deadline):
+            while may_mark and self._lock == (lock.key, lock.first):
+                may_mark = not await self._is_in_line(lock)
+                await trio.sleep(_PROBE_PAUSE)
+            await trio.sleep_forever()
+        now = await self._replica.inspect(lambda exchange: exchange.transactions.locked(lock.key))
+        if now is None:
+            return
+        reason = f"group {now.awaited} did not vote within {TRANSACTION_TIMEOUT:g} s"
+        if may_mark:
+            await self._replica.propose("time-out", key=lock.key, reason=reason, group=lock.awaited)
+        else:
+            await self._replica.propose("abort", key=lock.key, reason=reason)
+
+    async def _is_in_line(self, lock: Lock) -> bool:
+        """Whether the awaited participant runs, and only waits for another transaction's lock."""
+        try:
+            route = await self._routes.find(lock.awaited)
+            question = route.key.group_id, lock.key, lock.awaited
+            state, _ = await route.connection.call("transaction-state", *question)
+        except RaftError:
+            self._routes.forget(lock.awaited)
+            return False
+        return bool(state == "queued")
 
     async def _inquire(self, lock: Lock) -> None:
         """Contact the coordinator, which opens its replicas if they are closed."""

@@ -1,46 +1,46 @@
-"""Messages for a node whose release does not know finished arguments.
+"""Messages for a node whose release knows neither finished arguments nor return addresses.
 
 During a rolling upgrade, a group at feature level 5 may send to one that still has such a node. It
-would log the arguments as they are, and the message would fail. So a batch with finished arguments
-goes to a method that only newer nodes have, and is packed again for the others.
+would log finished arguments as they are, and the message would fail. So the messages of such a
+group go to a method that only newer nodes have, and are packed again for the others.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any
 
 from ..._errors import UnknownMethodError, VersionError, WireError
+from ..._types import GroupId
 from ...client import Route
-from ...replicated import FINISHED, FINISHED_LEVEL, Body, Command, Replicated, is_finished
+from ...replicated import FINISHED_LEVEL, Body, Command, Replicated, is_finished
+from ...replicated.exchange import LETTERS_LEVEL, USER, Channel, ReturnAddress
 from ...wire import decode_value, encode_value
 
-_FINISHED_HEAD: Final = encode_value([FINISHED, None]).removesuffix(encode_value(None))
-"""A payload without these bytes has no finished argument, which saves decoding it."""
 
-
-async def call_deliver(route: Route, place: list[Any], rows: list[list[Any]]) -> Any:
-    """Call `deliver` on the target's node.
+async def call_deliver(
+    route: Route, channel: Channel, level: int, place: list[Any], rows: list[list[Any]]
+) -> Any:
+    """Call `deliver` on the target's node, for a source at the given feature level.
 
     Raises:
         VersionError: the first message has to wait until that node is upgraded.
     """
     target = route.key.group_id, route.key.incarnation, place
-    if any(_FINISHED_HEAD in payload for _, _, payload in rows):
+    if channel.kind == USER and level >= LETTERS_LEVEL:
         try:
-            return await route.connection.call("deliver-finished", *target, rows)
+            return await route.connection.call("deliver-returnable", *target, rows)
         except UnknownMethodError:
-            rows = [*_readable(rows)]
+            rows = [*_readable(channel.target, rows)]
     return await route.connection.call("deliver", *target, rows)
 
 
-def _readable(rows: list[list[Any]]) -> Iterator[list[Any]]:
+def _readable(target: GroupId | str, rows: list[list[Any]]) -> Iterator[list[Any]]:
     """Yield the leading messages that an older node can read."""
     for position, (number, mark, payload) in enumerate(rows):
-        message = decode_value(payload)
-        try:
-            if message[0] == "call":  # an error handler is decoded only by the sender
-                message[1] = _repack(message[1])
+        kind, call, handler = decode_value(payload)
+        try:  # an error handler is decoded only by the sender
+            message = [kind, _repack(call), handler or ReturnAddress(target, call).encode()]
         except VersionError:
             if position:
                 return

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 from ..._errors import (
+    BusyError,
     ConfigError,
     EntryTooLargeError,
     GroupNotFoundError,
@@ -16,8 +17,20 @@ from ..._errors import (
 )
 from ..._types import DIRECTORY, GroupId
 from ...group import driver_of
-from ...replicated import Replicated, encode_library_error, in_thread_if_long
-from ...replicated.exchange import MessageFailure, check_exchange, size_of
+from ...replicated import CallCodec, Replicated, calls_of, encode_library_error, in_thread_if_long
+from ...replicated.exchange import (
+    LETTERS_LEVEL,
+    Exchange,
+    MessageFailure,
+    Position,
+    ReturnAddress,
+    address_of,
+    check_exchange,
+    is_queue,
+    is_return_address,
+    return_address_in,
+    size_of,
+)
 from ...sessions import Waiter
 from ...wire import decode_value, encode_value
 from .._parts import NodeParts
@@ -37,6 +50,27 @@ async def deliver(
     Returns: the target's ``position`` in the channel, or the ``failure`` of a target that can never
     accept a message.
     """
+    return await _deliver(parts, group_id, incarnation, channel, messages, is_returnable=False)
+
+
+async def deliver_returnable(
+    parts: NodeParts, group_id: GroupId, incarnation: int, channel: Any, messages: Any
+) -> dict[str, Any]:
+    """Like `deliver`, for a source that keeps dead letters. A ``failure`` may come with ``last``,
+    the number of a message that is too large to be logged and sent back. Only that one fails.
+    """
+    return await _deliver(parts, group_id, incarnation, channel, messages, is_returnable=True)
+
+
+async def _deliver(
+    parts: NodeParts,
+    group_id: GroupId,
+    incarnation: int,
+    channel: Any,
+    messages: Any,
+    *,
+    is_returnable: bool,
+) -> dict[str, Any]:
     match channel:
         case [int(source), str(birth), str(key), [int(), int()] as previous] if source >= 0:
             rows = await in_thread_if_long(
@@ -55,14 +89,56 @@ async def deliver(
     except ConfigError as error:
         return {"failure": [*MessageFailure.of(error)]}
     checker, submitted = Checker(replica), list[Waiter]()
-    for position, message in rows:
+    address = ReturnAddress(address_of(key)) if is_returnable else None
+    accepted = partial(_accepted, source, birth, key)
+    for position, given in rows:
         # NB: submit each at once. Checking the next may wait for a lock that this one ends.
-        message, failure = await _resolve(checker, message)
+        message, failure = await _resolve(checker, given)
+        if address is not None and message[0] == "call" and message[2] is None:
+            message[2] = _return_address(replica, address, given[1], failure)
+        # The entry decides. This only keeps those that it would decline out of the log.
+        if failure is None and await _awaits_room(replica, message, len(submitted)):
+            if submitted:
+                break
+            if [*await replica.inspect(accepted)] == previous:
+                raise BusyError(
+                    f"group {group_id} is a full queue: start workers, or remove its dead jobs"
+                )
         place = {"source": source, "birth": birth, "key": key}
         place |= {"previous": previous, "position": position}
-        submitted.append(replica.submit(_encode(replica, place, message, failure)))
+        try:
+            submitted.append(replica.submit(_encode(replica, place, message, failure)))
+        except EntryTooLargeError as error:
+            if submitted:
+                break
+            if message[0] != "call":
+                raise
+            await replica.catch_up()
+            if (current := [*await replica.inspect(accepted)]) != previous:
+                return {"position": current}
+            return {"failure": [*(failure or MessageFailure.of(error))], "last": position[0]}
         previous = position
     return {"position": await replica.result(submitted[-1])}
+
+
+def _accepted(source: GroupId, birth: str, key: str, exchange: Exchange) -> Position:
+    return exchange.channels.accepted(source, birth, key)
+
+
+def _return_address(
+    replica: Replica, address: ReturnAddress, call: bytes, failure: MessageFailure | None
+) -> bytes:
+    """Return the handler for a message that has none. It has the call unless the group adds it."""
+    if failure is None and calls_of(replica.machine).level >= LETTERS_LEVEL:
+        return address.encode()
+    return address._replace(call=call, has_started=failure is None).encode()
+
+
+async def _awaits_room(replica: Replica, message: list[Any], ahead: int) -> bool:
+    if message[0] != "call" or not is_queue(replica.machine):
+        return False
+    call = await in_thread_if_long(len(message[1]), partial(CallCodec().decode, message[1]))
+    return await replica.inspect(lambda exchange: exchange.awaits_room(call, message[2], ahead))
 
 
 async def _check_target(replica: Replica) -> None:
@@ -103,7 +179,9 @@ def _is_message(message: Any) -> bool:
         case ["call", bytes(call), bytes() | None as handler]:
             return _is_deferred(call) and (handler is None or _is_deferred(handler))
         case ["failed", str(), bytes() | None as handler, str(), str()]:
-            return handler is None or _is_deferred(handler)
+            address = return_address_in(handler)
+            inner = None if address is None else address.call
+            return all(each is None or _is_deferred(each) for each in (handler, inner))
         case ["prepare", int(), list(parts)] | ["vote", int(), bool(), list(parts)]:
             return bool(parts) and all(type(each) is bytes for each in parts)
         case ["decide", int(), bool()]:
@@ -152,6 +230,9 @@ def _encode(
 ) -> bytes:
     """Encode a ``deliver`` entry. A message that is too large for the group fails, so that it does
     not hold up its channel.
+
+    Raises:
+        EntryTooLargeError: the call of a dead letter does not fit, and must not be lost.
     """
 
     def encode() -> bytes:
@@ -160,6 +241,9 @@ def _encode(
     with suppress(EntryTooLargeError):
         return encode()
     limit = f"entry_bytes_max of group {replica.id}, {replica.driver.config.entry_bytes_max}"
+    if message[0] in {"call", "failed"} and is_return_address(message[2]):
+        advice = "split it" if message[0] == "call" else "raise that to get it as a dead letter"
+        raise EntryTooLargeError(f"the call exceeds {limit}: {advice}")
     if message[0] == "vote":
         error = TransactionAbortedError(f"the results exceed {limit}. Nothing was changed")
         message = ["vote", message[1], False, [encode_library_error(error)]]

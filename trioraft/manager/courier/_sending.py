@@ -14,6 +14,7 @@ import trio
 
 from ..._errors import BusyError, OutcomeUnknownError, RaftError, explain
 from ..._types import GroupId
+from ...replicated import calls_of
 from ...replicated.exchange import Channel, Exchange, Message, MessageFailure, Position
 from ._older import call_deliver
 from ._replica import BATCH_MAX, Replica, take_batch
@@ -166,10 +167,11 @@ class Sender:
             raise BusyError(f"the lookup of group {channel.target!r} is outdated")
         place = [self._replica.id, cursor.birth, cursor.key, [*cursor.position]]
         rows = [[each.number, each.mark, each.payload] for each in batch]
+        level = calls_of(self._replica.machine).level
         answer: dict[str, Any] | None = None
         try:
             with trio.move_on_after(_CALL_TIMEOUT):
-                answer = await call_deliver(route, place, rows)
+                answer = await call_deliver(route, channel, level, place, rows)
         except RaftError:
             self._routes.forget(channel.target)
             raise
@@ -179,7 +181,9 @@ class Sender:
                 f"group {target.group_id} did not respond within {_CALL_TIMEOUT:g} s"
             )
         if "failure" in answer:
-            await self._close(cursor, channel, MessageFailure(*answer["failure"]))
+            await self._close(
+                cursor, channel, MessageFailure(*answer["failure"]), answer.get("last")
+            )
         else:
             await self._advance(cursor, target.group_id, Position(*answer["position"]), batch)
 
@@ -189,8 +193,8 @@ class Sender:
         """Move the cursor to the position that the target has reported."""
         if position == cursor.position:
             raise BusyError(
-                f"group {target_id} accepts no messages at the moment, because of a backup or"
-                " because too many calls wait for it"
+                f"group {target_id} accepts no messages at the moment, because of a backup, a full"
+                " queue, or too many calls that wait for it"
             )
         if not any(each[:2] == position for each in batch):
             await self._replica.catch_up()  # a newer leader may have sent more
@@ -216,10 +220,17 @@ class Sender:
     # --- entries at the source --------------------------------------------------------------------
 
     async def _close(
-        self, cursor: _Cursor, channel: Channel, failure: MessageFailure | None
+        self,
+        cursor: _Cursor,
+        channel: Channel,
+        failure: MessageFailure | None,
+        last: int | None = None,
     ) -> None:
         """End a channel. Messages that are known to have been accepted do not fail, nor do those
         sent since `channel` was read: their target may have been created meanwhile.
+
+        Args:
+            last: the number of the last message that fails, if later ones are to be sent again.
         """
         if cursor.key in self._unconfirmed:
             await self._confirm([cursor])
@@ -228,7 +239,7 @@ class Sender:
             key=cursor.key,
             birth=cursor.birth,
             failure=None if failure is None else [*failure],
-            last=channel.sent[0],
+            last=last or channel.sent[0],
         )
 
     async def _confirm_all(self) -> None:

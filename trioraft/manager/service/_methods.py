@@ -18,7 +18,7 @@ from .._config import Right
 from .._draining import drain
 from .._operations import Operations
 from ..admin._report import group_rankings, group_report, node_report
-from ..courier import deliver
+from ..courier import deliver, deliver_returnable
 from . import _backup, _doubts, _groups, _named, _nodes, _objects, _reads
 
 
@@ -104,6 +104,6 @@ METHODS: Final[dict[str, Method]] = {
     "wait-applied": Method(_reads.wait_applied, "query", of_group=True),
     "tail": Method(_reads.tail, "query", of_group=True),
     "deliver": Method(deliver, "operate", of_group=True, is_for_nodes=True),
-    "deliver-finished": Method(deliver, "operate", of_group=True, is_for_nodes=True),
+    "deliver-returnable": Method(deliver_returnable, "operate", of_group=True, is_for_nodes=True),
     "drain": Method(drain, "operate", of_group=True, is_for_nodes=True),
 }

@@ -7,6 +7,7 @@ Each such entry is idempotent, so it may be repeated, also by a former leader.
 
 - `_channels`: numbered messages from one group to another, which are accepted once and in order.
 - `_timers`: calls that are due at a log time.
+- `_letters`: timers and messages that have failed, and wait for an operator.
 - `_exchange`: the *line*, through which messages, timers and transactions reach the object.
 - `_transactions`: two-phase commit, over channels of its own.
 - `_entries`: the log entries and queries of this package.
@@ -19,13 +20,20 @@ from .._checking import (
     BYTES_MAX as BYTES_MAX,
     EXCHANGE_LEVEL as EXCHANGE_LEVEL,
     GROUPS_MAX as GROUPS_MAX,
+    LETTERS_LEVEL as LETTERS_LEVEL,
     PREFIX as PREFIX,
     STEPS_MAX as STEPS_MAX,
     check_exchange as check_exchange,
     check_takes_part as check_takes_part,
 )
 from ._callers import read_after as read_after, run_in_line as run_in_line, transact as transact
-from ._channels import Channel as Channel, Message as Message, Position as Position
+from ._channels import (
+    USER as USER,
+    Channel as Channel,
+    Message as Message,
+    Position as Position,
+    address_of as address_of,
+)
 from ._deferred import (
     MessageFailure as MessageFailure,
     defer as defer,
@@ -33,7 +41,13 @@ from ._deferred import (
     size_of as size_of,
 )
 from ._entries import answer_query as answer_query, apply_entry as apply_entry
-from ._exchange import Exchange as Exchange
+from ._exchange import Exchange as Exchange, is_queue as is_queue
+from ._letters import (
+    DeadLetter as DeadLetter,
+    ReturnAddress as ReturnAddress,
+    is_return_address as is_return_address,
+    return_address_in as return_address_in,
+)
 from ._summary import (
     channel_ends as channel_ends,
     describe_channel as describe_channel,

@@ -71,6 +71,11 @@ def key_of(kind: str, target: GroupId | str) -> str:
     return f"{kind}:{target}" if isinstance(target, str) else f"{kind}#{target}"
 
 
+def address_of(key: str) -> GroupId | str:
+    """Return the target in a result of `key_of`."""
+    return int(key[2:]) if key[1:2] == "#" and key[2:].isdecimal() else key[2:]
+
+
 def _place(key: str, number: int) -> str:
     return f"{key}\0{number:020}"  # names are printable
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from ..._errors import ConfigError, TransactionAbortedError, VersionError
+from ..._errors import ConfigError, OutcomeUnknownError, TransactionAbortedError, VersionError
 from ..._machine import ApplyContext
 from ..._types import GroupId
 from ...group import Condition, Postponed
@@ -20,6 +20,7 @@ from .._results import encode_result, encode_unknown, encode_waiting
 from ._channels import LIBRARY, LIBRARY_MESSAGES_MAX, Position, key_of
 from ._deferred import MessageFailure, name_of
 from ._exchange import Exchange
+from ._letters import ReturnAddress
 from ._transactions import UNLOCKED, outcome_topic
 
 if TYPE_CHECKING:
@@ -94,11 +95,15 @@ def _deliver(
 def _may_accept(
     exchange: Exchange, source: GroupId, key: str, message: list[Any], failure: list[str] | None
 ) -> bool:
-    return key.startswith(LIBRARY) or (
-        exchange.has_room
-        and exchange.channels.unconfirmed(key_of(LIBRARY, source)) < LIBRARY_MESSAGES_MAX // 4
-        and (failure is not None or not exchange.is_outdated(CallCodec().decode(message[1])))
-    )
+    if key.startswith(LIBRARY):
+        return True
+    reports = exchange.channels.unconfirmed(key_of(LIBRARY, source))
+    if not exchange.has_room or reports >= LIBRARY_MESSAGES_MAX // 4:
+        return False
+    if failure is not None:
+        return True
+    call = CallCodec().decode(message[1])
+    return not exchange.is_outdated(call) and not exchange.awaits_room(call, message[2])
 
 
 def _receive(
@@ -138,6 +143,8 @@ def _confirm(
 ) -> None:
     """Drop the messages of a channel up to the position that the group `target` has reported."""
     exchange.channels.confirm(key, birth, Position(*position), target)
+    if key.startswith(LIBRARY):
+        exchange.transactions.unavailable.pop(target, None)
 
 
 def _close(
@@ -158,6 +165,8 @@ def _close(
     if channel is None or channel.birth != birth:
         return 0
     messages = exchange.channels.close(key)
+    if failure is not None and channel.kind == LIBRARY and isinstance(channel.target, int):
+        exchange.transactions.unavailable.pop(channel.target, None)  # no confirmation will come
     for message in messages:
         if failure is None or (last is not None and message.number > last):
             exchange.channels.append(channel.kind, channel.target, message.payload, at)
@@ -179,6 +188,10 @@ def _give_up(
     match decode_value(payload):
         case ["call", call, handler]:
             what = f"message {name_of(call)}() to group {target!r}"
+            if handler is None and exchange.has_letters:
+                # An operator gives up a message without knowing whether it was applied.
+                has_started = failure.class_name == OutcomeUnknownError.__name__
+                handler = ReturnAddress(target, call, has_started).encode()
             exchange.handle_failure(what, handler, failure, at)
         case ["prepare", key, _]:
             exchange.transactions.abort(at, key, _aborted(target, failure))
@@ -210,7 +223,7 @@ def _fire(
         if failure is None:
             exchange.join(at, "timer", id, call)
         elif (timer := timers.remove(id)) is not None:
-            exchange.record_failure(timer.describe(), MessageFailure(*failure), at)
+            exchange.fail_timer(at, timer, MessageFailure(*failure), has_started=False)
     return id not in timers.waiting
 
 
@@ -222,6 +235,24 @@ def _abort(exchange: Exchange, at: ApplyContext, key: int, reason: str) -> bool:
     """Give up a transaction at its coordinator. Return whether it was undecided."""
     error = TransactionAbortedError(f"{reason}. Nothing was changed")
     return exchange.transactions.abort(at, key, error)
+
+
+def _time_out(exchange: Exchange, at: ApplyContext, key: int, reason: str, group: GroupId) -> bool:
+    """Like `_abort`, and mark `group` as unavailable if its vote is still awaited."""
+    lock = exchange.transactions.locked(key)
+    if lock is not None and lock.others and lock.awaited == group:
+        exchange.transactions.unavailable[group] = at.time
+    return _abort(exchange, at, key, reason)
+
+
+def _retry(exchange: Exchange, at: ApplyContext, ids: list[int]) -> list[int]:
+    """Make dead letters timers and messages again. Return the ids of those that it has."""
+    return [id for id in ids if exchange.retry(id, at)]
+
+
+def _drop(exchange: Exchange, _: ApplyContext, ids: list[int]) -> list[int]:
+    """Remove dead letters. Return the ids of those that existed."""
+    return [id for id in ids if exchange.letters.remove(id) is not None]
 
 
 def _settle(exchange: Exchange, at: ApplyContext, key: int, is_committed: bool) -> bool:
@@ -260,6 +291,9 @@ _ENTRIES: Final[dict[str, Callable[..., Any]]] = {
     "fire": _fire,
     "tick": _tick,
     "abort": _abort,
+    "time-out": _time_out,
+    "retry": _retry,
+    "drop": _drop,
     "settle": _settle,
     "hold": _hold,
     "drain": _drain,

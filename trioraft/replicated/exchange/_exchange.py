@@ -15,11 +15,13 @@ affect commands that have added to that backlog before, and reject them before t
 2. Messages fail with `BusyError`, and timers wait for room in the channels. A message never waits
    for room, or two groups that send to each other could block each other forever.
 3. `send` and `set_timer` raise `BusyError` in the body.
+
+In a strict group, a dead letter stays in the backlog that it came from.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from itertools import takewhile
@@ -30,18 +32,20 @@ from ..._machine import ApplyContext
 from ..._types import GroupId, Index
 from ...group import Postponed
 from ...wire import decode_value, encode_value
-from .._checking import EXCHANGE_LEVEL
+from .._checking import EXCHANGE_LEVEL, LETTERS_LEVEL
 from .._methods import UPGRADE, Call, CallCodec
-from .._results import encode_library_error, encode_locked
+from .._results import encode_library_error, encode_locked, is_refusal
 from .._state import from_records, to_records
 from .._walks import run_then
 from ..values import SortedDict, freeze_attributes
 from ._channels import LIBRARY, USER, Channels
 from ._deferred import MessageFailure, failure_in
+from ._letters import DeadLetter, DeadLetters, is_return_address, return_address_in
 from ._timers import Timer, Timers
 from ._transactions import Transactions
 
 if TYPE_CHECKING:
+    from .._body import Body
     from .._replicated import Replicated
 
 # NB: entries depend on these values, so changing one requires a new feature level.
@@ -55,20 +59,26 @@ _RUNS_MAX: Final = 100
 """The most items of the line that one entry runs."""
 _FAILURES_KEPT: Final = 20
 
-_PARTS: Final = ("channels", "timers", "transactions")
+_PARTS: Final = ("channels", "timers", "transactions", "letters")
 _UNCOMPARED: Final = frozenset(
     f"trioraft.{name}"
     for name in (
         *("failures", "channels.backlog_bytes", "timers.size", "transactions.outcomes"),
         *("transactions.outcome_bytes", "transactions.emptied"),
+        *("letters.message_bytes", "letters.timer_bytes"),
     )
 )
 _COMPARED_IN_PART: Final = {
     "trioraft.channels.messages": 3,
     "trioraft.timers.waiting": 2,
     "trioraft.timers.fired": 2,
+    "trioraft.letters.letters": 3,
 }
-"""How many fields of each `Message` and `Timer` are compared."""
+"""How many fields of each `Message`, `Timer` and `DeadLetter` are compared."""
+_ADDED: Final = ("trioraft.letters.", "trioraft.transactions.unavailable")
+"""The state of `LETTERS_LEVEL`. It is left out while it is empty, so that snapshots and digests
+equal those of earlier releases.
+"""
 
 
 class Exchange:
@@ -81,7 +91,7 @@ class Exchange:
         self._applying: Index = 0
         self._runs = 0
         """How many more items of the line the current entry may run."""
-        self.channels, self.timers = Channels(), Timers()
+        self.channels, self.timers, self.letters = Channels(), Timers(), DeadLetters()
         self.transactions = Transactions(self, machine)
         self.line: SortedDict[Index, tuple[Any, ...]] = SortedDict()
         """Items by the index of the entry that added them. Each starts with its kind."""
@@ -113,7 +123,7 @@ class Exchange:
     ) -> tuple[str, int]:
         """Add a message for the running command, and return its channel and number."""
         channels, _ = self._writable()
-        self._check_room("messages", _load_of_channels(channels))
+        self._check_room("messages", self._load_of_channels(channels))
         self._note(self.senders, command)
         return channels.append(USER, target, encode_value(["call", call, None]), at)
 
@@ -126,7 +136,7 @@ class Exchange:
 
     def set_timer(self, command: str, name: str | None, due: float, call: bytes) -> None:
         _, timers = self._writable()
-        self._check_room("timers", _load_of_timers(timers))
+        self._check_room("timers", self._load_of_timers(timers))
         self._note(self.setters, command)
         timers.add(Timer(due, name, call, None))
 
@@ -166,20 +176,42 @@ class Exchange:
 
     @property
     def messages_load(self) -> float:
-        return _load_of_channels(self.channels)
+        return self._load_of_channels(self.channels)
 
     @property
     def timers_load(self) -> float:
-        return _load_of_timers(self.timers)
+        return self._load_of_timers(self.timers)
+
+    @property
+    def counts_letters(self) -> bool:
+        """Whether dead letters count towards the backlogs, instead of having their own limits."""
+        return self._machine._trioraft.is_strict
+
+    def _load_of_channels(self, channels: Channels) -> float:
+        count, size = channels.backlog, channels.backlog_bytes
+        if self.counts_letters:
+            count, size = count + self.letters.messages, size + self.letters.message_bytes
+        return max(count / MESSAGES_MAX, size / BACKLOG_BYTES_MAX)
+
+    def _load_of_timers(self, timers: Timers) -> float:
+        count, size = len(timers), timers.size
+        if self.counts_letters:
+            count, size = count + self.letters.timers, size + self.letters.timer_bytes
+        return max(count / TIMERS_MAX, size / BACKLOG_BYTES_MAX)
 
     def overload(self, call: Call, stage: int, *, of_timers: bool = True) -> BusyError | None:
         """Return the error for a call that may add to a backlog which has reached `stage`."""
         if call.name in self.senders and self.messages_load >= stage:
             backlog, advice = f"{self.channels.backlog} undelivered messages", "check their targets"
+            dead = self.letters.messages
         elif of_timers and call.name in self.setters and self.timers_load >= stage:
             backlog, advice = f"{len(self.timers)} pending timers", "cancel some"
+            dead = self.letters.timers
         else:
             return None
+        if dead and self.counts_letters:
+            backlog += f" and {dead} dead letters"
+            advice += ", or resolve those with `trioraft dead-letters`"
         return BusyError(
             f"the group has {backlog}, so {call.name}() did not run: retry later, or {advice}"
         )
@@ -204,13 +236,31 @@ class Exchange:
     def line_load(self) -> float:
         return max(len(self.line) / LINE_MAX, self.line_bytes / LINE_BYTES_MAX)
 
+    def awaits_room(self, call: Call, handler: bytes | None, ahead: int = 0) -> bool:
+        """Whether a message has to wait at its sender, because it would find a `Queue` full. Each
+        call that runs before it may take one place.
+
+        Args:
+            ahead: the number of such calls that are not in line yet.
+        """
+        if not self.has_letters or not (handler is None or is_return_address(handler)):
+            return False
+        queue: Any = self._machine
+        if not is_queue(queue) or (room := queue._trioraft_room(call)) is None:
+            return False
+        lock, items = self.transactions.locked(), self.line.items_from()
+        ahead += sum(len(item[1]) if item[0] == "steps" else 1 for _, item in items)
+        return int(room) <= ahead + (len(lock.steps) if lock else 0)
+
     def is_outdated(self, call: Call) -> bool:
         """Whether a migration has retired a call's body since it was resolved."""
-        machine = self._machine
-        method = machine._trioraft_methods.get(call.name)
-        body = None if method is None else method.bodies.get(call.version)
+        machine, body = self._machine, self._body_of(call)
         retired = None if body is None else machine._trioraft_migrations.retired.get(body)
         return retired is not None and retired <= machine._trioraft.version
+
+    def _body_of(self, call: Call) -> Body | None:
+        method = self._machine._trioraft_methods.get(call.name)
+        return None if method is None else method.bodies.get(call.version)
 
     def join(self, at: ApplyContext, *item: Any) -> None:
         """Add an item to the line. An entry can add only one."""
@@ -277,32 +327,47 @@ class Exchange:
     ) -> None:
         call = CallCodec().decode(encoded)
 
-        def finish(failure: MessageFailure | None) -> None:
-            if failure is not None:
-                self.tell(source, ["failed", call.name, handler, *failure], at)
+        def fail(failure: MessageFailure, has_started: bool) -> None:
+            returned = handler
+            if self.has_letters and (address := return_address_in(handler)) is not None:
+                deferred = encode_value([call.name, [], call.arguments])
+                returned = address._replace(call=deferred, has_started=has_started).encode()
+            self.tell(source, ["failed", call.name, returned, *failure], at)
 
         if (error := self.overload(call, 2)) is not None:
-            finish(MessageFailure.of(error))
+            fail(MessageFailure.of(error), False)
         else:
-            run = partial(self._machine._trioraft_apply, call, at)
-            run_then(run, lambda answer: finish(failure_in(answer)))
+            self._run(call, at, fail)
 
     def _run_timer(self, at: ApplyContext, id: str, encoded: bytes) -> None:
         if (timer := self.timers.remove(id)) is None:
             return
-
-        def finish(answer: bytes) -> None:
-            if (failure := failure_in(answer)) is not None:
-                self.record_failure(timer.describe(), failure, at)
-
-        run = partial(self._machine._trioraft_apply, CallCodec().decode(encoded), at)
         self._failure = timer.failure and MessageFailure(*timer.failure)
         try:
-            run_then(run, finish)
+            self._run(CallCodec().decode(encoded), at, partial(self.fail_timer, at, timer))
         finally:
             self._failure = None
 
+    def _run(
+        self, call: Call, at: ApplyContext, fail: Callable[[MessageFailure, bool], None]
+    ) -> None:
+        """Run a timer or a message. `fail` is also told whether it may have left changes."""
+        machine = self._machine
+
+        def finish(answer: bytes) -> None:
+            if (failure := failure_in(answer)) is not None:
+                has_started = is_refusal(answer) and not machine._trioraft.is_strict
+                body = self._body_of(call)
+                fail(failure, has_started and not (body and body.is_built_in))
+
+        run_then(partial(machine._trioraft_apply, call, at), finish)
+
     # --- failures ---------------------------------------------------------------------------------
+
+    @property
+    def has_letters(self) -> bool:
+        """Whether the group is at `LETTERS_LEVEL`."""
+        return self._machine._trioraft.level >= LETTERS_LEVEL
 
     def tell(self, target: GroupId, message: list[Any], at: ApplyContext) -> None:
         """Send a message of the library."""
@@ -311,11 +376,45 @@ class Exchange:
     def handle_failure(
         self, what: str, handler: bytes | None, failure: MessageFailure, at: ApplyContext
     ) -> None:
-        """Schedule the error handler of a message, or record the failure if it has none."""
-        if handler is None:
-            self.record_failure(what, failure, at)
+        """Schedule the error handler of a message, or keep it as a dead letter if it has none."""
+        reason = failure.class_name, failure.text
+        if handler is not None and not (self.has_letters and is_return_address(handler)):
+            self.timers.add(Timer(at.time, None, handler, reason))
+            return
+        self.record_failure(what, failure, at)
+        if (address := return_address_in(handler)) is not None and address.call is not None:
+            letter = DeadLetter(
+                at.time, address.target, None, address.has_started, address.call, reason
+            )
+            self.letters.add(letter, may_drop=not self.counts_letters)
+
+    def fail_timer(
+        self, at: ApplyContext, timer: Timer, failure: MessageFailure, has_started: bool
+    ) -> None:
+        """Keep a timer that has been removed as a dead letter."""
+        self.record_failure(timer.describe(), failure, at)
+        if self.has_letters:
+            reason = failure.class_name, failure.text
+            letter = DeadLetter(
+                at.time, None, timer.name, has_started, timer.call, reason, timer.failure
+            )
+            self.letters.add(letter, may_drop=not self.counts_letters)
+
+    def retry(self, id: int, at: ApplyContext) -> bool:
+        """Make a dead letter a timer or a message again. Return False if there is no such letter,
+        or if it would overfill a backlog that it is not part of.
+        """
+        if (letter := self.letters.get(id)) is None:
+            return False
+        load = self.timers_load if letter.target is None else self.messages_load
+        if load >= 1 and not self.counts_letters:
+            return False
+        self.letters.remove(id)
+        if letter.target is None:  # without its name, or it would replace a newer timer
+            self.timers.add(Timer(at.time, None, letter.call, letter.handled))
         else:
-            self.timers.add(Timer(at.time, None, handler, (failure.class_name, failure.text)))
+            self.channels.append(USER, letter.target, encode_value(["call", letter.call, None]), at)
+        return True
 
     def record_failure(self, what: str, failure: MessageFailure, at: ApplyContext) -> None:
         self.failed += 1
@@ -328,6 +427,11 @@ class Exchange:
         for name in _PARTS:
             yield f"trioraft.{name}.", getattr(self, name)
 
+    @property
+    def has_added_state(self) -> bool:
+        """Whether a snapshot has state that releases below `LETTERS_LEVEL` do not know."""
+        return bool(self.letters.created or self.transactions.unavailable)
+
     def freeze(self) -> dict[str, Any]:
         """Return a copy of the state, as attributes whose names cannot be those of an object."""
         state = {
@@ -335,6 +439,7 @@ class Exchange:
             for prefix, holder in self._holders()
             for name, value in vars(holder).items()
             if not name.startswith("_") and not (holder is self and name in _PARTS)
+            if value or not (prefix + name).startswith(_ADDED)
         }
         return freeze_attributes(state, "the library")
 
@@ -345,7 +450,8 @@ class Exchange:
         """
         state = {name: value for name, value in frozen.items() if name not in _UNCOMPARED}
         for name, length in _COMPARED_IN_PART.items():
-            state[name] = SortedDict((key, item[:length]) for key, item in state[name].items_from())
+            if (items := state.get(name)) is not None:
+                state[name] = SortedDict((key, item[:length]) for key, item in items.items_from())
         if (lock := state["trioraft.transactions.lock"]) is not None:
             state["trioraft.transactions.lock"] = (*lock[:-1], len(lock[-1]))
         return state
@@ -366,12 +472,9 @@ class Exchange:
             setattr(holders[f"{prefix}."], attribute, value)
 
 
-def _load_of_channels(channels: Channels) -> float:
-    return max(channels.backlog / MESSAGES_MAX, channels.backlog_bytes / BACKLOG_BYTES_MAX)
-
-
-def _load_of_timers(timers: Timers) -> float:
-    return max(len(timers) / TIMERS_MAX, timers.size / BACKLOG_BYTES_MAX)
+def is_queue(machine: Replicated) -> bool:
+    """Whether an object is a `Queue`, which this package cannot import."""
+    return hasattr(type(machine), "_trioraft_room")
 
 
 def _bytes_in(item: Any) -> int:

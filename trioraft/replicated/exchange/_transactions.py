@@ -8,6 +8,10 @@ The decision is an entry in the coordinator's log, and only the coordinator may 
 each group runs its commands again. The state, the context and the feature level are those of the
 trial, so the results are too. The attributes therefore never hold uncommitted state.
 
+A coordinator that gives up on a participant which does not respond marks it as *unavailable*, and
+aborts later transactions with it before they lock anything. The decision waits in the channel to
+that participant, so its confirmation follows the participant's return, and clears the mark.
+
 Channels are ordered, so a decision overtakes its ``prepare`` only if a channel was closed in
 between. Each group remembers the keys of the latest transactions, and ignores those that it knows.
 """
@@ -125,6 +129,8 @@ class Transactions:
         self.ended = 0
         self.emptied = 0
         """The last position in `outcome_keys` whose results were evicted."""
+        self.unavailable: dict[GroupId, float] = {}
+        """The unavailable participants, with the log time at which each was marked."""
 
     @property
     def is_trial(self) -> bool:
@@ -225,6 +231,12 @@ class Transactions:
         if (others or coordinator != at.group_id) and at.time < self._exchange.draining_until:
             return f"group {at.group_id} is being deleted"
         for group_id, _ in others:
+            if (since := self.unavailable.get(group_id)) is not None:
+                return (
+                    f"group {group_id} is unavailable: it did not vote in a transaction that was"
+                    f" aborted {at.time - since:.0f} s ago, and has not responded since. Check that"
+                    " a majority of its replicas runs"
+                )
             waiting = self._exchange.channels.unconfirmed(key_of(LIBRARY, group_id))
             if waiting >= LIBRARY_MESSAGES_MAX:
                 return f"group {group_id} has not accepted {waiting} messages: check that it runs"
@@ -320,6 +332,7 @@ class Transactions:
         self, at: ApplyContext, source: GroupId, key: int, is_yes: bool, answers: list[bytes]
     ) -> None:
         """Count a participant's vote."""
+        self.unavailable.pop(source, None)
         lock = self.locked(key)
         if lock is not None and lock.others and lock.awaited == source:
             if (
