@@ -201,7 +201,7 @@ class RaftCluster(Generic[T]):
     @property
     def failures(self) -> list[str]:
         """The timers and messages that have failed without an error handler: the last 20 of each
-        group. Call `delivered` first.
+        group, even if their dead letters have been resolved since. Call `delivered` first.
         """
         found = list[tuple[float, str, str, str]]()
         for group_id in self._groups.hosts:
@@ -273,7 +273,8 @@ class RaftCluster(Generic[T]):
 
     async def delivered(self) -> None:
         """Wait until all messages, due timers and transactions are done, also those that they
-        cause. It ends no faults. Reachable replicas are then up to date.
+        cause. It ends no faults. Reachable replicas are then up to date. Messages that wait for
+        room in a full `Queue` stay at their sender.
 
         Raises:
             PropertyViolation: that takes more than 120 virtual seconds, or a replica has failed.

@@ -98,7 +98,8 @@ def check_messages(
     """Check that messages were applied at most once, and in order.
 
     Args:
-        is_complete: no message is in flight, so each must have been applied or have failed.
+        is_complete: no message is in flight, so each must have been applied, have failed, or wait
+            for a full queue.
 
     Raises:
         PropertyViolation: a check failed.
@@ -117,8 +118,8 @@ def check_messages(
                     f" or more often than group {source} sent it. If its arguments differ between"
                     " replicas, trioraft.testing.check finds the cause",
                 )
-            count += len(received)
-        if is_complete and (lost := len(trace.sent) - count - trace.failed) > 0:
+            count += len(received) - theirs.returned[source]
+        if is_complete and (lost := len(trace.sent) - count - trace.failed - trace.unconfirmed) > 0:
             text = f"{lost} messages of group {source} were not applied, and did not fail either"
             histories[source].violate("messages are applied once", text)
 

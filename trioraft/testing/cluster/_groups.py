@@ -9,8 +9,10 @@ from ..._errors import ConfigError, repr_of
 from ..._types import PLACED_IDS, GroupId, NodeId
 from ...client import PlacedGroup, check_name
 from ...group import RaftGroup
-from ...replicated import Replicated, calls_of
+from ...replicated import Call, Replicated, calls_of
+from ...replicated.exchange import USER, Channel, Exchange, is_queue, resolve
 from ...replicated.exchange._deferred import name_of
+from ...wire import decode_value
 from ._history import History
 from ._host import Host
 
@@ -104,7 +106,8 @@ class Groups:
 
     def pending(self) -> set[str]:
         """Describe the oldest item of each backlog of messages, due timers and transactions. A text
-        stays the same until its item is finished.
+        stays the same until its item is finished. Those that only a worker or an operator can
+        release are left out.
         """
         return {
             f"group {self.names.get(group_id, group_id)!r}: {text}"
@@ -121,15 +124,32 @@ class Groups:
         if (exchange := calls_of(machine).exchange) is None:
             return
         for key in exchange.channels.busy():
-            if (channel := exchange.channels.channel(key)) is not None:
+            channel = exchange.channels.channel(key)
+            if channel is not None and not self._awaits_room(group_id, exchange, key, channel):
                 yield f"message {channel.confirmed[0] + 1} to group {channel.target!r}"
         history, last = self._histories[group_id], self.last_applied(group_id)
         entry = history.applied.get(last) or history.exchanged[last]
         now = max(entry.context.time, self._nodes[group.leader].wall_time())
         id, timer = next(exchange.timers.earliest(), ("", None))
         if timer is not None and timer.due <= now:
-            yield f"timer {id.split()[-1].lstrip('0')}, {name_of(timer.call)}()"
+            name = name_of(timer.call)
+            if exchange.overload(Call(name, 1, {}), 2, of_timers=False) is None:
+                yield f"timer {id.split()[-1].lstrip('0')}, {name}()"
         if (lock := exchange.transactions.locked()) is not None:
             yield f"the transaction of entry {lock.first}, which waits for group {lock.awaited}"
         elif (first := exchange.line.first()) is not None:
             yield f"the call of entry {first[0]}"
+
+    def _awaits_room(self, source: GroupId, exchange: Exchange, key: str, channel: Channel) -> bool:
+        """Whether the first unconfirmed message of a channel waits for a full `Queue`."""
+        ids = [id for id in self.hosts if channel.target in (id, self.names.get(id))]
+        replicas = self.up_to_date(ids[0]) if ids and channel.kind == USER else []
+        queue: Any = replicas[0].machine if replicas else None
+        if queue is None or not is_queue(queue):
+            return False
+        theirs = calls_of(queue).exchange or Exchange(queue)
+        if theirs.channels.accepted(source, channel.birth, key) != channel.confirmed:
+            return False
+        _, deferred, handler = decode_value(next(exchange.channels.pending(key)).payload)
+        call = resolve(queue, deferred)
+        return isinstance(call, Call) and theirs.awaits_room(call, handler)

@@ -37,9 +37,13 @@ class Trace:
     waited: list[Applied] = attrs.Factory(list)
     """The ordinary commands that had to wait in line, each with the entry in which it ran."""
     sent: list[tuple[GroupId | str, bytes]] = attrs.Factory(list)
-    """The address and the deferred call of each message."""
+    """The address and the deferred call of each message. A retry of a dead letter is a new one."""
+    unconfirmed: int = 0
+    """How many of them the group still has."""
     received: list[tuple[GroupId, Call]] = attrs.Factory(list)
     """The source and the call of each message."""
+    returned: Counter[GroupId] = attrs.Factory(Counter)
+    """How many of the received messages have failed, by source."""
     converts: bool = False
     """Whether the arguments of received messages may have been converted."""
     failed: int = 0
@@ -84,6 +88,7 @@ def trace_group(history: History, make: Callable[[], Replicated]) -> Trace:
     exchange = calls_of(tracer.machine).exchange
     lock = None if exchange is None else exchange.transactions.locked()
     tracer.trace.locked_by = None if lock is None else lock.key
+    tracer.trace.unconfirmed = 0 if exchange is None else exchange.channels.backlog
     return tracer.trace
 
 
@@ -186,6 +191,20 @@ class _TracedExchange(Exchange):
     def handle_failure(self, *arguments: Any, **options: Any) -> None:
         self._tracer.trace.failed += 1
         super().handle_failure(*arguments, **options)
+
+    def retry(self, id: int, at: ApplyContext) -> bool:
+        letter, is_retried = self.letters.get(id), super().retry(id, at)
+        if letter is not None and is_retried:
+            if letter.target is not None:
+                self._tracer.trace.sent.append((letter.target, letter.call))
+            elif letter.handled is None:
+                self._tracer.note_timer(None, (at.time, letter.call))
+        return is_retried
+
+    def tell(self, target: GroupId, message: list[Any], at: ApplyContext) -> None:
+        if message[0] == "failed" and not self._tracer.is_in_line:
+            self._tracer.trace.returned[target] += 1
+        super().tell(target, message, at)
 
     def _run_message(self, at: ApplyContext, source: GroupId, encoded: bytes, *rest: Any) -> None:
         self._tracer.trace.converts |= self._machine._trioraft.checks_arguments
