@@ -16,6 +16,7 @@ from trioraft.cli._connect import Nodes
 from trioraft.cli._doubts import Member, Survey, Transaction
 from trioraft.cli._settle import _transaction_objection
 from trioraft.client import connect_node
+from trioraft.group import driver_of
 from trioraft.manager._operations import Operations
 from trioraft.manager.courier._sending import Sender
 from trioraft.manager.service import NodeService
@@ -140,7 +141,7 @@ async def open_survivor(recovered, tmp_path, addresses, groups=(1, 2, 3)):
         async with open_node(1, storage, network, {1: addresses[1]}, groups, server=server) as node:
             for group_id in groups:
                 await node.get_group(group_id).wait_leader()
-                await node.get_group(group_id).read_barrier()
+                await driver_of(node.get_group(group_id)).retries.catch_up()
 
             async def cli(*words):
                 return await trio.to_thread.run_sync(run, *words, "--node", *node.bound_addresses)

@@ -146,6 +146,10 @@ class Retries:
         """Retry the read `attempt` like `retry`, and also restart it if the leader changes."""
         return await self.retry(partial(self._read_once, attempt))
 
+    async def catch_up(self) -> None:
+        """Retry `Requests.wait_barrier` until it succeeds."""
+        await self.read(self._requests.wait_barrier)
+
     async def query_once(self, question: list[Any]) -> Any:
         """Make one attempt at a replicated object's linearizable query, for `retry`.
 

@@ -111,7 +111,7 @@ class JoinRequests:
         """See `MultiRaftManager.admit`."""
         checked_node(node_id)
         directory, group = self._directory()
-        await driver_of(group).retries.read(group.read_barrier)
+        await driver_of(group).retries.catch_up()
         if node_id == self._me or node_id in self._peers:
             return False
         waiting = self._waiting[node_id] if node_id in self.waiting() else None
@@ -129,7 +129,7 @@ class JoinRequests:
         """See `MultiRaftManager.cancel_admission`."""
         checked_node(node_id)
         directory, group = self._directory()
-        await driver_of(group).retries.read(group.read_barrier)
+        await driver_of(group).retries.catch_up()
         if directory.admitted.get(node_id) != "" or not await directory.revoke(node_id):
             raise ConfigError(
                 f"node {node_id} has no unused admission. To remove a node that has joined, run"

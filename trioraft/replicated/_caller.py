@@ -76,7 +76,7 @@ class ObjectGroup(Protocol):
         """Retry a `read` that is not ``stale`` until it succeeds."""
 
     async def read_barrier(self) -> Index:
-        """See `RaftGroup.read_barrier`. Also refreshes the object's version and feature level."""
+        """See `Requests.wait_barrier`. Also refreshes the object's version and feature level."""
 
     async def wait_applied(self, index: Index) -> Index: ...
 

@@ -81,7 +81,7 @@ async def serve(host: Any, accounts: list[Any], groups: list[Any], requests: Any
             except tr.VersionError as error:
                 result = f"VersionError: {error}"
             for group in groups:
-                await retry(group.read_barrier)
+                await retry(group._requests.wait_barrier)  # the public one waits for a lock
             report = {
                 "code": tr.__file__,
                 "result": result,

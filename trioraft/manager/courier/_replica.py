@@ -67,7 +67,7 @@ class Replica:
         return found
 
     async def catch_up(self) -> None:
-        """See `RaftGroup.read_barrier`."""
+        """See `Requests.wait_barrier`."""
         await self.driver.requests.wait_barrier()
 
     def encode(self, name: str, /, **arguments: Any) -> bytes:

@@ -59,7 +59,7 @@ class LocalDirectory:
         directory, group = self._replica()
         while True:
             try:
-                await driver_of(group).retries.read(group.read_barrier)
+                await driver_of(group).retries.catch_up()
             except (NotLeaderError, OutcomeUnknownError):
                 # This node was dropped from the directory, and the task is registering it again.
                 if trio.current_time() >= deadline:

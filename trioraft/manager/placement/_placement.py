@@ -71,7 +71,7 @@ class Placement:
                 if trio.current_time() >= deadline:
                     raise
                 await trio.sleep(self._election_timeout / 2)
-        await driver_of(group).retries.read(group.read_barrier)
+        await driver_of(group).retries.catch_up()
         with trio.move_on_after(3 * self._election_timeout) as waiting:
             await _wait_created(directory, group, group_id)
         if waiting.cancelled_caught:
@@ -110,7 +110,7 @@ class Placement:
             with trio.move_on_at(began + seconds):
                 await _wait_created(directory, group, group_id)
                 return
-        await driver_of(group).retries.read(group.read_barrier)  # this node may be cut off
+        await driver_of(group).retries.catch_up()  # this node may be cut off
         if _is_pending(directory, group_id):
             row = directory.groups[group_id]
             raise PlacementError(

@@ -197,7 +197,7 @@ class Reconciler:
                 if key > group.key and not group.status().voters:
                     return key
             await trio.sleep(self._election_timeout / 2)
-        await driver_of(group).retries.read(group.read_barrier)
+        await driver_of(group).retries.catch_up()
         return None
 
     async def _introduce(self, group: RaftGroup, facts: dict[str, Any]) -> bool:
@@ -408,7 +408,7 @@ class Reconciler:
                 await directory.take_back(group_id, mark)
                 return
             group = self._replicas.get(group_id)
-            await group.read_barrier()  # confirm that the group is available
+            await driver_of(group).requests.wait_barrier()  # confirm that the group is available
             if not row["has_begun"]:
                 await self._choose_version(group, row["class_name"])
                 await self._set_quota(group)

@@ -74,7 +74,7 @@ async def send_backup(
         # After a restart, replaying a large state can take longer than a read's timeout.
         await group.wait_applied(group.status().commit_index)
         if not stale:
-            await group.read_barrier()
+            await driver_of(group).requests.wait_barrier()
         at, reader = await _take(group)
         offset = 0
     try:
@@ -102,7 +102,7 @@ async def read_exchange(parts: NodeParts, group_id: GroupId) -> dict[str, Any]:
     """
     group = parts.replicas.get(group_id)
     await group.wait_applied(group.status().commit_index)  # as in `send_backup`
-    await group.read_barrier()
+    await driver_of(group).requests.wait_barrier()
     if not isinstance(group.machine, Replicated):
         return {"accepted": b"", "peers": []}  # it has the id of a deleted peer
     return await Replica(driver_of(group)).inspect(partial(_summarize, group.key))
@@ -139,7 +139,7 @@ async def pin_snapshot(parts: NodeParts, group_id: GroupId, backup: int) -> list
     """Take a snapshot of a group's latest state, and pin it. Return its index and term."""
     _check_id(backup)
     group = parts.replicas.get(group_id)
-    await group.read_barrier()
+    await driver_of(group).requests.wait_barrier()
     at, reader = await _take(group)
     if parts.hosting.is_stopping:
         reader.close()

@@ -69,7 +69,7 @@ async def _read_current(
         # NB: the service has found its data. Reporting it as absent would let an operator
         # contradict a decision in its log.
         raise BusyError(str(error)) from error
-    await group.read_barrier()
+    await driver_of(group).requests.wait_barrier()
     return await _read(driver_of(group), read)
 
 

@@ -42,7 +42,7 @@ async def locate_group(operations: Operations, target: GroupId | str) -> dict[st
     replica, is_current = operations.parts.replicas.get(DIRECTORY), False
     driver = driver_of(replica)
     with trio.move_on_after(CONFIRM_TIMEOUT), suppress(RaftError):
-        await driver.retries.read(replica.read_barrier)
+        await driver.retries.catch_up()
         is_current = True
     directory = cast(Directory, replica.machine)
     group_id = directory.names.get(target) if isinstance(target, str) else target

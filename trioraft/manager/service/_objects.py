@@ -38,7 +38,7 @@ def describe_object(parts: NodeParts, group_id: GroupId) -> dict[str, Any]:
 
 async def current_object(parts: NodeParts, group_id: GroupId) -> dict[str, Any]:
     """Like `describe_object`, after a read barrier."""
-    await parts.replicas.get(group_id).read_barrier()
+    await driver_of(parts.replicas.get(group_id)).requests.wait_barrier()
     return describe_object(parts, group_id)
 
 
@@ -57,7 +57,8 @@ async def code_versions(parts: NodeParts, group_id: GroupId) -> dict[str, Any] |
 async def upgrade(parts: NodeParts, group_id: GroupId, force: bool = False) -> int:
     """Upgrade a group to the newest version in this node's code, and return the version in use."""
     group = parts.replicas.get(group_id)
-    await group.read_barrier()  # times out without a leader; the upgrade would keep waiting
+    # This times out without a leader. The upgrade would keep waiting.
+    await driver_of(group).requests.wait_barrier()
     return await object_of(group).upgrade(force=force)
 
 
@@ -70,7 +71,7 @@ async def _call_quota(name: str, parts: NodeParts, group_id: GroupId, *limit: An
             f"group {group_id} is a {type(group.machine).__name__}: only Map, Set, Queue and"
             " databases have quotas"
         )
-    await group.read_barrier()  # as in `upgrade`
+    await driver_of(group).requests.wait_barrier()  # as in `upgrade`
     with trio.move_on_after(_QUOTA_SECONDS):
         return await method(*limit)
     raise OutcomeUnknownError(

@@ -75,7 +75,7 @@ async def wait(
     group = group_of(parts, group_id, incarnation)
     local = cast(LocalGroup, calls_of(object_of(group)).group)
     try:
-        await (_catch_up(parts, group_id, after) if level == "stale" else group.read_barrier())
+        await (_catch_up(parts, group_id, after) if level == "stale" else local.read_barrier())
         attempt = await local.wait_here(await _converted(group, question))
     except BusyError as error:  # to the client, that would mean too many waiters, and is final
         raise NotLeaderError(None, str(error)) from error

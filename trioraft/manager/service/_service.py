@@ -232,7 +232,8 @@ class NodeService:
             group, _ = self._find(caller, request, walk)
             calls = calls_of(object_of(group))
             with trio.move_on_after(_STRICT_SECONDS):
-                await group.read_barrier()  # fails without a leader, so the client looks for one
+                # This fails without a leader, so the client looks for one.
+                await driver_of(group).requests.wait_barrier()
                 await calls.caller.begin_strict(calls.check("upgrade"))
                 group, payload = self._find(caller, request, walk)
                 driver_of(group).submit(request.kind, payload, reply)
