@@ -48,6 +48,11 @@ class LocalGroup:
     def config(self) -> GroupConfig:
         return self._driver.config
 
+    @property
+    def is_locked(self) -> bool:
+        """Whether a transaction has locked this replica's object."""
+        return self._machine._trioraft_lock()[0] is not None
+
     async def locate(self, *, is_fresh: bool) -> None:
         """Do nothing: a replica knows its own group."""
 
@@ -62,7 +67,9 @@ class LocalGroup:
         return retries.read(partial(self.read, question, level=level))
 
     async def read_barrier(self) -> Index:
-        return await self._group.read_barrier()
+        """See `Requests.wait_barrier`."""
+        self.loop_guard.check()
+        return await self._driver.requests.wait_barrier()
 
     async def wait_applied(self, index: Index) -> Index:
         return await self._group.wait_applied(index)
@@ -129,14 +136,20 @@ class LocalGroup:
             await pause(driver.host)
             text = f"node {driver.host.node_id} was removed from group {self.id}"
             raise NotLeaderError(None, f"{text}: wait on a member, or through a client")
-        is_overdue = attempt is not None and attempt.is_overdue and QUIET not in arguments
-        if is_overdue and name not in parking.overdue:
-            parking.overdue[name] = (
-                f"{type(self._machine).__name__}.{name}() had a result, but was not woken: call"
-                " self.context.notify() with its topic in each command that can end the wait"
-            )
-            logger.warning("group %d: %s", self.id, parking.overdue[name])
+        if attempt is None or not attempt.is_overdue or QUIET in arguments:
+            return attempt
+        if not self._machine._trioraft_met_lock(attempt.answer):
+            self._report_overdue(self._machine._trioraft_code("query", question))
         return attempt
+
+    def _report_overdue(self, method: str) -> None:
+        overdue = self.parking().overdue
+        if method not in overdue:
+            overdue[method] = (
+                f"{method} had a result, but was not woken: call self.context.notify() with its"
+                " topic in each command that can end the wait"
+            )
+            logger.warning("group %d: %s", self.id, overdue[method])
 
     async def retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Retry the read `attempt` until it succeeds, however long the group has no leader."""

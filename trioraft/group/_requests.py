@@ -58,6 +58,7 @@ from ..wire import RequestKind, decode_value, encode_value
 from ._context import Shared, pause
 from ._leadership import Leadership, RequestTimeouts
 from ._levels import Levels
+from ._pending import transaction_id
 from ._walk_slots import in_thread
 from ._walks import LONG_BYTES, Postponed, is_large, is_long
 
@@ -98,6 +99,7 @@ class Requests:
         self._key, self._core, self._applier = shared.key, shared.core, shared.applier
         self._host, self._inbox, self._tasks = shared.host, shared.inbox, shared.tasks
         self._leadership, self._timeouts = leadership, patience
+        self._machine: Final[Any] = shared.machine
         self._has_leases: Final = shared.config.lease_reads
         self.levels: Final = Levels(shared) if shared.machine._trioraft_has_levels else None
 
@@ -335,13 +337,45 @@ class Requests:
         )
 
     async def wait_barrier(self) -> Index:
-        """See `RaftGroup.read_barrier`."""
+        """Like `RaftGroup.read_barrier`, but never wait for a transaction. The library uses this
+        one, because it must work on a group whose coordinator is lost.
+        """
         begun = trio.current_time()
         # The read index: a state that has applied it reflects every write acknowledged so far.
         index: Index = await self.ask(RequestKind.READ_INDEX, b"", begun)
         self._timeouts.expect()
         await self._applier.wait_applied(index, begun)
         return index
+
+    async def wait_unlocked(self, index: Index, begun: float) -> Index:
+        """Wait for the end of a transaction that had locked the object at the applied `index`.
+        Return an index that includes its outcome.
+
+        Raises:
+            BusyError: `forward_timeout` has passed since `begun`.
+        """
+        applier, machine, awaited = self._applier, self._machine, None
+        with trio.move_on_at(begun + self._host.forward_timeout):
+            while True:
+                lock, applying = machine._trioraft_lock(index)
+                if lock is None or (awaited is not None and lock.key != awaited.key):
+                    break
+                awaited = lock
+                await applier.wait_applied(applier.applied_index + 1)
+            if applying > applier.applied_index:  # a thread may be running the commit
+                return await applier.wait_applied(applying)
+            return index if awaited is None else applier.applied_index
+        group_id, cause = self._key.group_id, "is still applying a transaction"
+        if awaited is not None:
+            what = "vote" if awaited.coordinator == group_id else "decision"
+            cause = (
+                f"is locked by transaction {transaction_id(awaited.key)}, which waits for the"
+                f" {what} of group {self._host.name_of(awaited.awaited) or awaited.awaited!r}"
+            )
+        raise BusyError(
+            f"group {group_id} {cause}: retry later, or check with `trioraft in-doubt` whether it"
+            " needs an operator"
+        )
 
     async def _read_at_leader(self, query: Any) -> Any:
         begun = trio.current_time()

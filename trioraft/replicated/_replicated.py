@@ -11,6 +11,7 @@ import contextlib
 import functools
 import itertools
 import logging
+import math
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
@@ -26,6 +27,7 @@ from ..group import (
     LocalGroup,
     LocalQuestion,
     Pending,
+    PendingLock,
     Postponed,
     PrefixedView,
     is_large,
@@ -56,7 +58,7 @@ from ._methods import (
 )
 from ._migrations import FIELDS_BODY, UPGRADE_BODY, Migrations, find_migrations
 from ._mistakes import stub_class
-from ._results import condition_of, encode_locked, encode_unknown
+from ._results import condition_of, encode_locked, encode_unknown, lock_in
 from ._snapshot_header import IS_NEW, header_of, read_header
 from ._state import (
     GONE,
@@ -82,7 +84,7 @@ from ._strict import (
 from ._unknown import unknown_attributes
 from ._upgrade import upgrade_to
 from ._walks import Walker
-from .exchange import Exchange, answer_query, apply_entry, summarize
+from .exchange import Exchange, Lock, answer_query, apply_entry, summarize
 from .values import TYPED_LEVEL, UNCHANGING, Annotations, Copier, freeze_attributes
 
 _log = logging.getLogger("trioraft.node")
@@ -515,6 +517,16 @@ class Replicated(StateMachine):
         exchange = self._trioraft.exchange
         return None if exchange is None else summarize(exchange, keys)
 
+    def _trioraft_lock(self, index: float = math.inf) -> tuple[PendingLock | None, Index]:
+        """Return the lock, unless it began after `index`, and `Exchange.applying`. Thread-safe."""
+        if (exchange := self._trioraft.exchange) is None:
+            return None, 0
+        # NB: in this order. A lock ends before its commit runs.
+        fields, applying = exchange.transactions.lock, exchange.applying
+        if fields is None or (lock := Lock(*fields)).first > index:
+            return None, applying
+        return PendingLock(lock.key, lock.coordinator, lock.awaited, lock.time), applying
+
     def _trioraft_upgrade_level(self, version: int) -> int:
         """Return the feature level below which an upgrade to `version` is unsafe."""
         steps = self._trioraft_migrations.steps
@@ -531,6 +543,10 @@ class Replicated(StateMachine):
     def _trioraft_condition(self, answer: bytes) -> Condition | None:
         """Return what a query with this outcome waits for, or None if it has a result."""
         return condition_of(answer)
+
+    def _trioraft_met_lock(self, answer: bytes) -> bool:
+        """Whether a query with this outcome did not run, because the object was locked."""
+        return lock_in(answer) is not None
 
     def _trioraft_set_level(self, level: int) -> None:
         self._trioraft.level = level
