@@ -136,7 +136,10 @@ class _Request:
             return taken
         reason = "others hold it or are ahead in line"
         if not self._has_response:
-            reason = "the group did not respond, so check that it has a leader"
+            reason = (
+                "the group did not respond, so check that it has a leader, and that no transaction"
+                " has locked it"
+            )
         raise AcquireTimeoutError(f"{self.what} was not acquired within {seconds:g} s: {reason}")
 
     async def _acquire(self) -> tuple[float, Grant] | None:

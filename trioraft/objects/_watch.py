@@ -18,7 +18,8 @@ import trio
 
 from .._errors import ConfigError, NotAllowedError, NotLeaderError, repr_of
 from ..group import QUIET, LocalGroup, in_thread, is_large
-from ..replicated import LIBRARY_PREFIX, in_thread_if_long, is_waiting, open_answer
+from ..replicated import LIBRARY_PREFIX, in_thread_if_long, is_waiting, lock_in, open_answer
+from ..replicated.exchange import PREFIX
 from ._collections import Change
 from ._history import LEVEL
 from ._values import Values
@@ -26,11 +27,17 @@ from ._values import Values
 if TYPE_CHECKING:
     from ._map import Map
 
-T = TypeVar("T")
 V = TypeVar("V")
 
 LEADER_TIMEOUT: Final = 10.0
 """Seconds for which a watch on a member waits for a leader."""
+
+
+def _past_lock(name: str, arguments: dict[str, Any]) -> list[Any]:
+    """Return a query that runs on a locked map, by waiting for a lock that cannot exist. A watch
+    starts before the transaction, because other writes may run in the entry that ends it.
+    """
+    return [f"{PREFIX}after", {"lock": 0, "name": name, "arguments": arguments}]
 
 
 class Watch(Generic[V]):
@@ -82,7 +89,7 @@ class Watch(Generic[V]):
         *Cancellation:* has no side effects.
         """
         await trio.lowlevel.checkpoint()
-        if not self._has_begun:
+        while not self._has_begun:
             await self._with_leader(self._begin)
         return self.position or 0
 
@@ -99,7 +106,7 @@ class Watch(Generic[V]):
 
     async def _fill(self) -> None:
         """Wait until a change is ready."""
-        if not self._has_begun:
+        while not self._has_begun:
             await self._with_leader(self._begin)
         while not self._ready:
             if self._map._trioraft.level >= LEVEL:
@@ -122,8 +129,10 @@ class Watch(Generic[V]):
             return
         if isinstance(calls.group, LocalGroup) and (end := calls.group.log_end()) is not None:
             replica: Any = calls._machine  # a typed view has no state
-            self._origin = replica._version, *end
-            return
+            version = replica._version
+            if not (replica.blocking and calls.exchange):  # its thread may be running a trial
+                self._origin = version, *end
+                return
         with suppress(RuntimeError):  # called outside the event loop
             calls.group.loop_guard.check()
             task = trio.lowlevel.spawn_system_task(self._ask_origin, asked := trio.Event())
@@ -146,7 +155,7 @@ class Watch(Generic[V]):
             if calls.level >= LEVEL and not isinstance(group, LocalGroup):
                 self._after = await self._ask("version", {})
             if self._after is None:
-                self._after = await self._map.version()
+                self._after = await self._read("version")
             self._has_begun = True
         del calls.caller.prior_reads[trio.lowlevel.current_task()]
         asked.set()
@@ -162,7 +171,9 @@ class Watch(Generic[V]):
         after: object = self._after
         if after is not None and not isinstance(after, int):
             raise ConfigError(f"`after` must be a version of the map or None, not {repr_of(after)}")
-        newest, calls = await self._map.version(), self._map._trioraft
+        newest, calls = await self._read("version"), self._map._trioraft
+        if self._after is not None and self._after > newest:
+            newest = await self._map.version()  # a transaction may have returned that version
         if self._after is not None and self._after > newest:
             await self._map._changes_after(self._after, prefix)  # a restore may be the reason
             text = f"the last change of the map has version {newest}"
@@ -174,8 +185,19 @@ class Watch(Generic[V]):
                 # applied yet. A new leader may have replaced them, though.
                 end = calls.group.log_end()
                 is_kept = end is not None and end[0] == term
-                newest = await self._map._trioraft_version_at(version, index if is_kept else 0)
+                name = LIBRARY_PREFIX + "_trioraft_version_at"
+                newest = await self._read(name, version=version, index=index if is_kept else 0)
         self._after, self._has_begun = newest if self._after is None else self._after, True
+
+    async def _read(self, name: str, **arguments: int) -> int:
+        """Run a linearizable query for a version. Unlike a call, it does not wait for a lock."""
+        group = self._map._trioraft.check("watch")
+        group.loop_guard.check("Map.watch")
+        answer = await group.query([name, arguments], "linearizable")
+        if lock_in(answer) is not None:
+            answer = await group.query(_past_lock(name, arguments), "linearizable")
+        version: int = open_answer(answer, self._map.declared_errors, "Map.watch", group.id)
+        return version
 
     # --- pages ------------------------------------------------------------------------------------
 
@@ -202,6 +224,8 @@ class Watch(Generic[V]):
         group = self._map._trioraft.check("watch")
         group.loop_guard.check("Map.watch")
         answer = await group.wait([name, arguments], "stale")
+        if answer is not None and lock_in(answer) is not None:
+            answer = await group.wait(_past_lock(name, arguments), "stale")
         if answer is None:
             await self._with_leader(partial(group.retry, group.read_barrier))
         if answer is None or is_waiting(answer):
@@ -211,21 +235,27 @@ class Watch(Generic[V]):
             len(answer), partial(open_answer, answer, declared, "Map.watch", group.id)
         )
 
-    async def _with_leader(self, call: Callable[[], Awaitable[T]]) -> T:
-        """Make a call that needs a leader. On a member, it would otherwise wait indefinitely."""
+    async def _with_leader(self, call: Callable[[], Awaitable[object]]) -> None:
+        """Make a call that needs a leader. On a member, it would otherwise wait indefinitely. One
+        that only waits for a transaction is cancelled without an error, so call this in a loop.
+        """
         calls = self._map._trioraft
         if not isinstance(calls.group, LocalGroup) or calls.level < LEVEL:
-            return await call()
+            await call()
+            return
         # A caller that polls with short timeouts must get the error too, so its waits add up.
         (waited, ended), began = self._interrupted, trio.current_time()
         since = began - (waited if began - ended < LEADER_TIMEOUT else 0.0)
         self._interrupted = 0.0, -math.inf
         try:
             with trio.move_on_at(since + LEADER_TIMEOUT):
-                return await call()
+                await call()
+                return
         except trio.Cancelled:
             self._interrupted = trio.current_time() - since, trio.current_time()
             raise
+        if calls.group.log_end() is not None and calls.group.is_locked:
+            return
         raise NotLeaderError(
             None,
             f"this member has not reached a leader of group {calls.group.id} for"

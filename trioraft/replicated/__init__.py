@@ -121,6 +121,7 @@ from ._results import (
     is_refusal as is_refusal,
     is_result as is_result,
     is_waiting as is_waiting,
+    lock_in as lock_in,
     open_answer as open_answer,
 )
 from ._state import (
