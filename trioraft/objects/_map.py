@@ -35,6 +35,7 @@ from ..replicated import (
     of_library,
     query,
 )
+from ..replicated.exchange import UNLOCKED
 from . import _map_steps
 from ._batches import check_write, name_bad_value, take_items, take_keys
 from ._collections import (
@@ -469,7 +470,9 @@ class Map(WithQuota, Generic[V]):
             trioraft_quiet: after a sleep, a version up to which nothing changed under the prefix.
         """
         page, scanned = read_page(self, max(version, trioraft_quiet or 0), prefix)
-        expires = _next_expiry(self) if self._time >= expired_at else math.inf
+        # Nothing can expire in a locked map, and each attempt would take a place in its line.
+        is_locked = self._trioraft_lock()[0] is not None
+        expires = _next_expiry(self) if self._time >= expired_at and not is_locked else math.inf
         left = math.inf if now is None else expires - now
         is_soon = left <= ROUND_SECONDS
         # After a sleep, `now` is outdated, and the next round would not know the skipped versions.
@@ -478,6 +481,7 @@ class Map(WithQuota, Generic[V]):
             return page, scanned, expires
         raise NotYet(
             GAP_TOPIC,
+            *[UNLOCKED] * is_locked,
             prefix=KEY_TOPIC + prefix,
             line=None if now is None else EXPIRY_TOPIC,
             timeout=max(left, 0.001) if is_soon else None,  # log time counts milliseconds

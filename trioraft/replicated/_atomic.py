@@ -147,6 +147,8 @@ async def _locate(objects: list[Calls]) -> None:
         # abort at each retry, and an outdated version would never be refreshed.
         if calls is not coordinator:
             await _group_of(calls).locate(is_fresh=True)
+        for ended in [*calls.caller.prior_reads.values()]:  # a step is a write through its object
+            await ended.wait()
         if calls.level < EXCHANGE_LEVEL:
             await calls.caller.require_level(_group_of(calls), EXCHANGE_LEVEL, "atomically")
 

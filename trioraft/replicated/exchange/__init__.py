@@ -56,4 +56,4 @@ from ._summary import (
     undelivered_decision as undelivered_decision,
 )
 from ._timers import Timer as Timer
-from ._transactions import Lock as Lock
+from ._transactions import UNLOCKED as UNLOCKED, Lock as Lock
