@@ -168,7 +168,7 @@ async def _next_change(
         with trio.move_on_after(_LEADER_INTERVAL), bounded(math.inf):
             return await anext(changes)
         with bounded(seconds):
-            await store.version()
+            await store.watch(after=0).start()  # unlike a query, this waits for no transaction
 
 
 async def _notice_closed_pipe() -> None:
