@@ -7,8 +7,10 @@ import trio
 
 import trioraft
 from tests.client.kit import connect
+from tests.clocks import Gate
 from tests.manager.cluster import eventually
 from trioraft import command, query, step
+from trioraft.group import driver_of
 from trioraft.group._pending import transaction_id
 from trioraft.objects import (
     AcquireTimeoutError,
@@ -25,7 +27,7 @@ from trioraft.objects._watch import LEADER_TIMEOUT, Watch
 from trioraft.replicated import Call, calls_of, lock_in
 
 from .kit import Account, Order, two_nodes
-from .prepared import lock_of, pair, prepared, results, still_wait
+from .prepared import hold, lock_of, pair, prepared, results, still_wait
 from .test_locked import Wallet
 
 CALLERS = pytest.mark.parametrize("caller", ["client", "member"])
@@ -63,18 +65,38 @@ async def test_a_barrier_waits_for_the_outcome(commits, kind):
         assert await results(reads) == [(10 + 5 * commits, True)] * 2
 
 
-async def test_a_barrier_does_not_wait_for_later_transactions(virtual_time):
-    async def repeat():
-        while True:
-            await world.client.atomically(*world.transfer(0))
+async def test_a_barrier_waits_for_a_commit_that_runs_in_a_thread(virtual_time):
+    class Slow(ThreadAccount):
+        @command
+        def add(self, amount):
+            if self.context.group_id == 2 and calls_of(self).exchange.transactions.is_committing:
+                gate.wait()
+            self.money += amount
 
-    async with two_nodes(Account, Account) as world:
-        loops = [world.start(repeat) for _ in range(3)]
-        await trio.sleep(0.1)
-        with trio.fail_after(0.1):
-            await world.replica(1).read_barrier()
-        assert lock_of(world.replica(1))
-        assert not any(loops)
+    gate = Gate()
+    async with pair(Slow) as (world, _):
+        async with prepared(world, True, deposit):
+            index = world.replica(2).status().applied_index
+        await gate.reached.wait()
+        wait = driver_of(world.replica(2)).requests.wait_unlocked
+        calls = [world.start(wait, index, trio.current_time())]
+        try:
+            await still_wait(calls)
+        finally:
+            gate.set()
+        assert await results(calls) > [index]
+        assert world.replica(2).machine.money == 15
+
+
+async def test_a_barrier_does_not_wait_for_the_next_transaction(commits):
+    async with two_nodes(*[Account] * 4) as world:
+        await hold(world.replica(4), 1000)
+        async with prepared(world, commits, deposit):
+            world.start(world.client.atomically, *map(deposit, world.objects[::3]))
+            await eventually(lambda: world.replica(1).status().pending["queued"])
+            await still_wait(calls := [world.start(world.replica(1).read_barrier)])
+        assert [*map(type, await results(calls))] == [int]
+        assert lock_of(world.replica(1)).awaited == 4
 
 
 async def test_a_barrier_times_out_and_names_the_transaction(commits):
