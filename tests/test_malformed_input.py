@@ -15,6 +15,7 @@ from trioraft.manager import DirectoryCopy
 from trioraft.manager.courier._receiving import _read_messages
 from trioraft.objects import Lock
 from trioraft.replicated import check_call, open_answer
+from trioraft.replicated.exchange import ReturnAddress
 from trioraft.serve import load_config
 from trioraft.sessions import SessionTable
 from trioraft.transport import parse_address
@@ -25,9 +26,40 @@ from trioraft.wire import encode_value
 def test_a_message_with_a_malformed_error_handler_is_not_proposed(argument):
     """Scheduling the handler computes its size, which would stop all replicas."""
     handler = encode_value(["note", [argument, "x" * 2000], {}])
-    for message in (["failed", "add", handler, "Error", "text"], ["call", handler, handler]):
-        with pytest.raises(WireError, match="a message is malformed"):
-            _read_messages([[1, 1, encode_value(message)]])
+    reject_handler(handler)
+    reject_handler(ReturnAddress(2, handler).encode())
+
+
+CALL = encode_value(["add", [1], {}])
+
+
+def reject(message, key):
+    with pytest.raises(WireError, match="a message is malformed"):
+        _read_messages([[1, 1, encode_value(message)]], key)
+
+
+def reject_handler(handler):
+    reject(["failed", "add", handler, "Error", "text"], "l#1")
+    reject(["call", CALL, handler], "u#1")
+
+
+@pytest.mark.parametrize("address", [("a\0b", CALL), (1.5, CALL), (2, b"\x01"), (2, CALL, None)])
+def test_a_message_with_a_malformed_return_address_is_not_proposed(address):
+    """After a retry to that name, closing the channel to "a" would stop all replicas."""
+    reject_handler(ReturnAddress(*address).encode())
+
+
+@pytest.mark.parametrize(
+    ("message", "right", "wrong"),
+    [
+        (["call", CALL, ReturnAddress("a", CALL).encode()], "u:a", "l#1"),
+        (["failed", "add", None, "Error", "text"], "l#1", "u#1"),
+        (["decide", 7, True], "l#1", ""),
+    ],
+)
+def test_a_message_in_the_wrong_kind_of_channel_is_not_proposed(message, right, wrong):
+    assert _read_messages([[1, 1, encode_value(message)]], right) == [([1, 1], message)]
+    reject(message, wrong)
 
 
 @pytest.mark.parametrize("keys", [None, True, {1: 2}])

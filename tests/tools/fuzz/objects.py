@@ -13,7 +13,9 @@ from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from fractions import Fraction
+from functools import partial
 from random import Random
+from types import SimpleNamespace
 from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -41,7 +43,14 @@ from trioraft.replicated import UPGRADE, Call, CallCodec, check_call, check_step
 from trioraft.replicated._by_name import PREPARE
 from trioraft.replicated._methods import fields_in_code
 from trioraft.replicated._results import is_refusal
-from trioraft.replicated.exchange import PREFIX, MessageFailure, resolve
+from trioraft.replicated.exchange import (
+    PREFIX,
+    Exchange,
+    MessageFailure,
+    ReturnAddress,
+    address_of,
+    resolve,
+)
 from trioraft.replicated.exchange._summary import summarize
 from trioraft.replicated.values._conversion import converter_for
 from trioraft.replicated.values._values import SortedDict, pack
@@ -111,6 +120,16 @@ class Shop(Account):
         self.context.set_timer("reminder", 5, Shop.remind, order, note)
 
     @command
+    def notify(self, to: int, order: types.Order, note: str) -> None:
+        """Leave a dead letter of a message, and one of a timer."""
+        self.context.send(to, Shop.decline, order, note)
+        self.context.call_later(-1, Shop.decline, order, note)
+
+    @command
+    def decline(self, order: types.Order, note: str) -> None:
+        raise ValueError("declined")
+
+    @command
     def remind(self, order: types.Order, note: str) -> None:
         pass
 
@@ -172,17 +191,25 @@ class Replicas:
         self.apply(encode(Call(PREFIX + name, 1, arguments)))
 
     def finish(self) -> None:
-        """Restore the twin, do a courier's work, and compare the replicas."""
+        """Restore the twin, do a courier's and an operator's work, and compare the replicas."""
         self._twin = restored(self.machine)
         if (exchange := self.machine._trioraft.exchange) is not None:
-            for id, timer in [*exchange.timers.earliest()]:
-                if isinstance(call := _resolve(self.machine, timer.call), MessageFailure):
-                    self.entry("fire", id=id, call=None, failure=[*call])
-                else:
-                    self.entry("fire", id=id, call=call, failure=None)
-            for channel in summarize(exchange, ()).channels:
-                self.entry("close", key=channel.key, birth=channel.birth, failure=["Error", "gone"])
+            if (lock := exchange.transactions.locked()) is not None:
+                self.entry("time-out", key=lock.key, reason="late", group=lock.awaited)
+            self._end_pending(exchange)
+            for action in ("retry", "drop") if exchange.letters else ():
+                self.entry(action, ids=[0, *(id for id, _ in exchange.letters.oldest())] * 2)
+                self._end_pending(exchange)
         assert self._twin.digest()() == self.machine.digest()(), "the replicas have diverged"
+
+    def _end_pending(self, exchange: Exchange) -> None:
+        for id, timer in [*exchange.timers.earliest()]:
+            if isinstance(call := _resolve(self.machine, timer.call), MessageFailure):
+                self.entry("fire", id=id, call=None, failure=[*call])
+            else:
+                self.entry("fire", id=id, call=call, failure=None)
+        for channel in summarize(exchange, ()).channels:
+            self.entry("close", key=channel.key, birth=channel.birth, failure=["Error", "gone"])
 
 
 def _admit(machine: Replicated, build: Callable[[], Any]) -> bytes | MessageFailure:
@@ -234,7 +261,8 @@ def _commands(kind: type[Replicated], *calls: tuple[Any, ...]) -> list[Case]:
 
 def _shop_commands() -> list[Case]:
     calls = ("place", ORDER), ("ship", PARCEL), ("forward", 2, ORDER, LONG), ("add", 1)
-    found = _commands(Shop, *calls, ("pay", 2, 1), ("add_later", "fee", 1.5, 1))
+    deferring = ("notify", 2, ORDER, LONG), ("add_later", "fee", 1.5, 1)
+    found = _commands(Shop, *calls, ("pay", 2, 1), *deferring)
     shop, pack_call = found[-1][0], Group(1, Shop).pack
     steps = [encode(pack_call(*call)) for call in (("add", 1), ("get",), ("pay", 2, 1))]
     others = [
@@ -341,41 +369,96 @@ class Checker:
         return _admit(self._machine, lambda: CallCodec().decode(step))
 
 
-async def deliver(given: tuple[Replicated, int, dict[str, Any], Any]) -> None:
-    original, group_id, place, rows = given
+Batch = tuple[Replicated, int, dict[str, Any], list[Any]]
+"""The target as it was before the delivery, its id, the channel, and ``[its key, the rows]``."""
+
+
+async def deliver(given: Batch, *, is_returnable: bool = False) -> None:
+    original, group_id, place, request = given
     try:
-        messages = _receiving._read_messages(rows)
+        match request:
+            case [str(key), rows]:
+                messages, place = _receiving._read_messages(rows, key), place | {"key": key}
+            case _:
+                raise RejectedError
     except WireError:
         raise RejectedError from None
     replicas = Replicas(original, group_id)
+    target: Any = SimpleNamespace(machine=replicas.machine)
     for position, sent in messages:
         message, failure = await _receiving._resolve(Checker(replicas.machine), sent)
+        if is_returnable and message[0] == "call" and message[2] is None:
+            address = ReturnAddress(address_of(key))
+            message[2] = _receiving._return_address(target, address, sent[1], failure)
         failed = failure and [*failure]
         replicas.entry("deliver", **place, position=position, message=message, failure=failed)
         place = place | {"previous": position}
     replicas.finish()
 
 
-def _batches() -> list[tuple[Replicated, int, dict[str, Any], Any]]:
-    """Return each kind of message, with its target as it was before the delivery."""
-    one, two = Group(1, Shop, compare_every=1000), Group(2, Shop, compare_every=1000)
-    one.call("forward", 2, ORDER, LONG)
-    one.call("pay", 2, -11)
-    one.begin(7, (one, "add", 1), (two, "add", 20), (two, "get"))
+def _exchanged(one: Group, two: Group) -> list[Batch]:
+    """Deliver the messages of two groups, and return them."""
     found = []
     for source, target in [(one, two), (two, one)] * 2:
         for each in source.deliveries(target):
             sent = next(source.exchange.channels.pending(each["key"]))
-            place = {name: each[name] for name in ("source", "birth", "key", "previous")}
-            found.append((restored(target.machine), target.id, place, [[*sent[:2], sent.payload]]))
+            place = {name: each[name] for name in ("source", "birth", "previous")}
+            request = [each["key"], [[*sent[:2], sent.payload]]]
+            found.append((restored(target.machine), target.id, place, request))
             source.confirm(target, each, target.entry("deliver", **each))
+    return found
+
+
+def _batch(target: Replicated, key: str, *messages: list[Any]) -> Batch:
+    rows = [[number, 1, encode_value(each)] for number, each in enumerate(messages, 1)]
+    return target, 1, {"source": 2, "birth": "1@1", "previous": [0, 0]}, [key, rows]
+
+
+def _shops() -> tuple[Group, Group]:
+    return Group(1, Shop, compare_every=1000), Group(2, Shop, compare_every=1000)
+
+
+def _batches() -> list[Batch]:
+    """Return each kind of message."""
+    one, two = _shops()
+    one.call("forward", 2, ORDER, LONG)
+    one.call("pay", 2, -11)
+    one.begin(7, (one, "add", 1), (two, "add", 20), (two, "get"))
+    found = _exchanged(one, two)
     # The failure of the first message, whose error handler has typed arguments.
-    handler = next(p for *_, [[_, _, p]] in found if len(p) > len(LONG))
-    failed = encode_value(["failed", "remind", decode_value(handler)[2], "Error", "text"])
-    place = {"source": 2, "birth": "1@1", "key": "l#1", "previous": [0, 0]}
-    return [*found, (SHOP, 1, place, [[1, 1, failed]])]
+    handler = next(p for *_, [_, [[_, _, p]]] in found if len(p) > len(LONG))
+    failed = ["failed", "remind", decode_value(handler)[2], "Error", "text"]
+    return [*found, _batch(SHOP, "l#1", failed)]
 
 
+def _returnable_batches() -> tuple[list[Batch], Replicated]:
+    """Return messages without a handler and their failures, and an object that has dead letters and
+    an unavailable participant.
+    """
+    one, two = _shops()
+    one.call("notify", 2, ORDER, LONG)
+    deferred = decode_value(next(one.exchange.channels.pending("u#2")).payload)[1]
+    found = _exchanged(one, two)
+    one.fire()
+    one.begin(7, (one, "add", 1), (two, "add", 1))
+    one.tick()
+    one.entry("time-out", key=7, reason="late", group=2)
+    assert (len(one.exchange.letters), [*one.exchange.transactions.unavailable]) == (2, [2])
+    address, put = ReturnAddress("shop", deferred).encode(), encode_value(["put", ["job"], {}])
+    return [
+        *found,
+        _batch(SHOP, "u:shop", ["call", deferred, address]),  # as it is packed for an older node
+        _batch(one.machine, "l#1", ["failed", "decline", address, "Error", "text"]),
+        _batch(Small(), "u:jobs", *[["call", put, None]] * 2),
+    ], one.machine
+
+
+class Small(Queue):
+    def __init__(self) -> None:
+        super().__init__(size=1)
+
+
+RETURNABLE, TROUBLED = _returnable_batches()
 BATCHES: Final = _batches()
 
 
@@ -404,6 +487,7 @@ TARGETS: Final = {
     "query": Target(QUESTIONS, answer_question, (), mutate),
     "result": Target(_results(), open_result, (WireError, ResultError), mutate_last),
     "message-batch": Target(BATCHES, deliver, (), mutate_last),
+    "returnable-batch": Target(RETURNABLE, partial(deliver, is_returnable=True), (), mutate_last),
     "object-state": Target(
         _snapshots(COMMANDS[2][0], *{type(each): each for each, *_ in BUILT_IN}.values()),
         load,
@@ -411,7 +495,7 @@ TARGETS: Final = {
         mutate_last,
     ),
     "exchange-state": Target(
-        _snapshots(*(each[0] for each in BATCHES if each[0]._trioraft.exchange)),
+        _snapshots(TROUBLED, *(each[0] for each in BATCHES if each[0]._trioraft.exchange)),
         restore,
         (WireError, VersionError),
         mutate_last,

@@ -20,6 +20,8 @@ from ...group import driver_of
 from ...replicated import CallCodec, Replicated, calls_of, encode_library_error, in_thread_if_long
 from ...replicated.exchange import (
     LETTERS_LEVEL,
+    LIBRARY,
+    USER,
     Exchange,
     MessageFailure,
     Position,
@@ -74,7 +76,7 @@ async def _deliver(
     match channel:
         case [int(source), str(birth), str(key), [int(), int()] as previous] if source >= 0:
             rows = await in_thread_if_long(
-                _size_of_batch(messages), partial(_read_messages, messages)
+                _size_of_batch(messages), partial(_read_messages, messages, key)
             )
         case _:
             raise WireError("a channel must be [source, birth, key, position]")
@@ -159,14 +161,14 @@ def _size_of_batch(rows: Any) -> int:
     return sum(len(field) for row in lists for field in row if type(field) is bytes)
 
 
-def _read_messages(rows: Any) -> list[tuple[list[int], list[Any]]]:
+def _read_messages(rows: Any, key: str) -> list[tuple[list[int], list[Any]]]:
     if type(rows) is not list or not 1 <= len(rows) <= BATCH_MAX:
         raise WireError(f"a batch must be a list of 1 to {BATCH_MAX} messages")
     found = list[tuple[list[int], list[Any]]]()
     for row in rows:
         match row:
             case [int(number), int(mark), bytes(payload)] if _is_message(
-                message := decode_value(payload)
+                message := decode_value(payload), key
             ):
                 found.append(([number, mark], message))
             case _:
@@ -174,19 +176,31 @@ def _read_messages(rows: Any) -> list[tuple[list[int], list[Any]]]:
     return found
 
 
-def _is_message(message: Any) -> bool:
+def _is_message(message: Any, key: str) -> bool:
+    """Whether a message is well-formed, and belongs in the channel with this key."""
     match message:
         case ["call", bytes(call), bytes() | None as handler]:
-            return _is_deferred(call) and (handler is None or _is_deferred(handler))
+            return key.startswith(USER) and _is_deferred(call) and _is_handler(handler)
+        case _ if not key.startswith(LIBRARY):  # replicas would take it for a call, and stop
+            return False
         case ["failed", str(), bytes() | None as handler, str(), str()]:
-            address = return_address_in(handler)
-            inner = None if address is None else address.call
-            return all(each is None or _is_deferred(each) for each in (handler, inner))
+            return _is_handler(handler)
         case ["prepare", int(), list(parts)] | ["vote", int(), bool(), list(parts)]:
             return bool(parts) and all(type(each) is bytes for each in parts)
         case ["decide", int(), bool()]:
             return True
     return False
+
+
+def _is_handler(handler: bytes | None) -> bool:
+    if handler is None or not _is_deferred(handler):
+        return handler is None
+    if (address := return_address_in(handler)) is None:
+        return not is_return_address(handler)
+    # NB: a retry makes the target the key of a channel, which must be printable.
+    return str(address.target).isprintable() and (
+        address.call is None or _is_deferred(address.call)
+    )
 
 
 def _is_deferred(call: bytes) -> bool:

@@ -28,6 +28,7 @@ from .._checking import (
 )
 from ._callers import read_after as read_after, run_in_line as run_in_line, transact as transact
 from ._channels import (
+    LIBRARY as LIBRARY,
     USER as USER,
     Channel as Channel,
     Message as Message,
