@@ -13,6 +13,7 @@ Each such entry is idempotent, so it may be repeated, also by a former leader.
 - `_entries`: the log entries and queries of this package.
 - `_callers`: the caller's side of transactions and locks.
 - `_deferred`: calls that are stored now and matched with a method body later.
+- `_commands`: an index of the commands that those calls name.
 - `_summary`: what operators see.
 """
 

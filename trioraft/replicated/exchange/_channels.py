@@ -22,7 +22,8 @@ from ..._machine import ApplyContext
 from ..._types import GroupId
 from ...wire import decode_value
 from ..values import SortedDict
-from ._deferred import KIB, size_of
+from ._commands import OWN, CommandIndex
+from ._deferred import size_of
 
 USER: Final = "u"
 LIBRARY: Final = "l"
@@ -81,7 +82,7 @@ def _place(key: str, number: int) -> str:
 
 
 class Channels:
-    """One group's ends of all its channels. The attributes are replicated state."""
+    """One group's ends of all its channels. Attributes without an underscore are replicated."""
 
     def __init__(self) -> None:
         self.outgoing: SortedDict[str, tuple[Any, ...]] = SortedDict()
@@ -92,12 +93,26 @@ class Channels:
         self.backlog_bytes = 0
         """The number and size (`size_of`) of the messages in user channels."""
         self._changed: dict[str, None] | None = None
+        self._commands = CommandIndex()
 
     def copy(self) -> Channels:
         """Return a copy to which messages can be added."""
         twin = copy.copy(self)
         twin.outgoing, twin.messages = self.outgoing.copy(), self.messages.copy()
+        twin._commands = self._commands.copy()
         return twin
+
+    @property
+    def commands(self) -> CommandIndex:
+        """The commands of the user's messages, and under `OWN` those of their error handlers."""
+        return self._commands
+
+    def reindex(self) -> None:
+        """Rebuild `commands` from the state."""
+        self._commands = CommandIndex()
+        for place, message in self.messages.items_from(USER):
+            _, call, handler = decode_value(Message(*message).payload)
+            self._index(place.rpartition("\0")[0], 1, call, handler)
 
     # --- at the source ----------------------------------------------------------------------------
 
@@ -184,9 +199,14 @@ class Channels:
         """Add a message to the backlog, or subtract it."""
         if key.startswith(USER):
             self.backlog += sign
-            if len(payload) >= KIB:
-                _, call, handler = decode_value(payload)
-                self.backlog_bytes += sign * (size_of(call) + size_of(handler or b""))
+            _, call, handler = decode_value(payload)
+            self.backlog_bytes += sign * (size_of(call) + size_of(handler or b""))
+            self._index(key, sign, call, handler)
+
+    def _index(self, key: str, sign: int, call: bytes, handler: bytes | None) -> None:
+        self._commands.count(key, call, sign)
+        if handler is not None:
+            self._commands.count(OWN, handler, sign)
 
     # --- at the target ----------------------------------------------------------------------------
 

@@ -470,6 +470,8 @@ class Exchange:
             if f"{prefix}." not in holders:
                 raise WireError(f"the snapshot has unknown state of the library: {repr_of(name)}")
             setattr(holders[f"{prefix}."], attribute, value)
+        for part in (self.channels, self.timers, self.letters):
+            part.reindex()
 
 
 def is_queue(machine: Replicated) -> bool:

@@ -15,6 +15,8 @@ from ..._types import GroupId
 from ...wire import decode_value, encode_value
 from .._checking import PREFIX
 from ..values import SortedDict
+from ._channels import USER, key_of
+from ._commands import OWN, CommandIndex
 from ._deferred import size_of
 
 # NB: entries depend on these values, so changing one requires a new feature level.
@@ -71,7 +73,7 @@ def return_address_in(handler: bytes | None) -> ReturnAddress | None:
 
 
 class DeadLetters:
-    """The dead letters of one group. The attributes are replicated state."""
+    """The dead letters of one group. Attributes without an underscore are replicated state."""
 
     def __init__(self) -> None:
         self.letters: SortedDict[int, tuple[Any, ...]] = SortedDict()
@@ -83,6 +85,17 @@ class DeadLetters:
         self.message_bytes = 0
         self.timer_bytes = 0
         """Sizes are the `size_of` the calls."""
+        self._commands = CommandIndex()
+
+    @property
+    def commands(self) -> CommandIndex:
+        return self._commands
+
+    def reindex(self) -> None:
+        """Rebuild `commands` from the state."""
+        self._commands = CommandIndex()
+        for _, letter in self.oldest():
+            self._index(letter, 1)
 
     def __len__(self) -> int:
         return len(self.letters)
@@ -117,7 +130,12 @@ class DeadLetters:
             self._count(letter, -1)
         return letter
 
+    def _index(self, letter: DeadLetter, sign: int) -> None:
+        key = OWN if letter.target is None else key_of(USER, letter.target)
+        self._commands.count(key, letter.call, sign)
+
     def _count(self, letter: DeadLetter, sign: int) -> None:
+        self._index(letter, sign)
         if letter.target is None:
             self.timer_bytes += sign * size_of(letter.call)
         else:

@@ -6,9 +6,11 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator
+from itertools import chain
 from typing import Any, NamedTuple
 
 from ..values import SortedDict
+from ._commands import OWN, CommandIndex
 from ._deferred import name_of, size_of
 
 
@@ -28,7 +30,7 @@ class Timer(NamedTuple):
 
 
 class Timers:
-    """The timers of one group. The attributes are replicated state."""
+    """The timers of one group. Attributes without an underscore are replicated state."""
 
     def __init__(self) -> None:
         self.waiting: SortedDict[str, tuple[Any, ...]] = SortedDict()
@@ -40,11 +42,23 @@ class Timers:
         self.created = 0
         self.size = 0
         """The `size_of` all calls."""
+        self._commands = CommandIndex()
 
     def copy(self) -> Timers:
         twin = copy.copy(self)
         twin.waiting, twin.fired, twin.ids = self.waiting.copy(), self.fired.copy(), self.ids.copy()
+        twin._commands = self._commands.copy()
         return twin
+
+    @property
+    def commands(self) -> CommandIndex:
+        return self._commands
+
+    def reindex(self) -> None:
+        """Rebuild `commands` from the state."""
+        self._commands = CommandIndex()
+        for _, timer in chain(self.waiting.items_from(), self.fired.items_from()):
+            self._commands.count(OWN, Timer(*timer).call, 1)
 
     def __len__(self) -> int:
         return len(self.waiting) + len(self.fired)
@@ -63,6 +77,7 @@ class Timers:
             self.ids[timer.name] = id
         self.waiting[id] = tuple(timer)
         self.size += size_of(timer.call)
+        self._commands.count(OWN, timer.call, 1)
 
     def cancel(self, name: str) -> None:
         if (id := self.ids.get(name)) is not None:
@@ -81,6 +96,7 @@ class Timers:
             return None
         timer = Timer(*found)
         self.size -= size_of(timer.call)
+        self._commands.count(OWN, timer.call, -1)
         if timer.name is not None:
             del self.ids[timer.name]
         return timer
