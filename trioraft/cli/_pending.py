@@ -1,4 +1,4 @@
-"""Formats pending timers, undelivered messages and locks. Older nodes report none."""
+"""Formats pending timers, undelivered messages, dead letters and locks. Older nodes report less."""
 
 from __future__ import annotations
 
@@ -23,6 +23,11 @@ def pending_lines(pending: Report | None) -> Iterator[str]:
             f" for the {lock['waits_for']} of {label(lock['group'], lock['name'])}"
             + (f": {lock['error']}" if lock["error"] else "")
         )
+    for each in pending.get("unavailable", ()):
+        yield (
+            f"{label(each['group'], each['name'])} has been unavailable for"
+            f" {duration(each['age'])}, so transactions with it are aborted"
+        )
     if pending["queued"]:
         yield f"{counted(pending['queued'], 'call')} queued"
     for channel in pending["channels"]:
@@ -37,11 +42,18 @@ def pending_lines(pending: Report | None) -> Iterator[str]:
         yield f"{counted(more, 'undelivered message')} in other channels"
     if pending["timers"]:
         yield counted(pending["timers"], "pending timer") + _overdue(pending)
+    if pending.get("dead_letters") or pending.get("dropped"):
+        yield describe_letters(pending)
     if pending["failed"]:
         yield f"{counted(pending['failed'], 'unhandled failure')}, the latest first:"
     for failure in reversed(pending["failures"]):
         text = f": {failure['text']}" if failure["text"] else ""
         yield f"  {failure['call']}: {failure['class_name']}{text}"
+
+
+def describe_letters(pending: Report) -> str:
+    dropped = f", and {pending['dropped']:,} dropped at the limit" * (pending["dropped"] > 0)
+    return counted(pending["dead_letters"], "dead letter") + dropped
 
 
 def _overdue(pending: Report) -> str:
@@ -68,3 +80,8 @@ def pending_status_lines(pending: Report | None) -> Iterator[str]:
         yield f"locked     {counted(pending['locked'], 'group')}, {oldest}{example('lock')}"
     if pending["failed"]:
         yield f"failures   {pending['failed']:,} without a handler{example('failed')}"
+    if pending.get("dead_letters") or pending.get("dropped"):
+        yield f"letters    {describe_letters(pending)}{example('dead_letters')}"
+    if pending.get("unavailable"):
+        count = counted(pending["unavailable"], "unavailable participant")
+        yield f"aborting   transactions with {count}{example('unavailable')}"

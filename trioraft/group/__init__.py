@@ -62,6 +62,7 @@ from ._pending import (
     DeliveryError as DeliveryError,
     Pending as Pending,
     PendingChannel as PendingChannel,
+    PendingCommand as PendingCommand,
     PendingLock as PendingLock,
     PendingWatch as PendingWatch,
     pending_of as pending_of,

@@ -218,6 +218,9 @@ class Host(Protocol):
     def name_of(self, group_id: GroupId) -> str | None:
         """Return a named group's name, if this node knows it."""
 
+    def lacks_command(self, target: GroupId | str, name: str) -> bool:
+        """Whether this node knows the class of a group, and that has no such command."""
+
     def delivery_errors(self, group_id: GroupId) -> Mapping[str, DeliveryError]:
         """Return the last errors of a group's channels, by key. Only its leader has any."""
 

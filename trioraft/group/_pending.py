@@ -1,4 +1,4 @@
-"""Reports a replica's pending timers, undelivered messages and lock, and finds what is stuck.
+"""Reports a replica's timers, undelivered messages, dead letters and lock, and finds what is stuck.
 
 The state machine summarizes them in a `Pending`, which is cached until an entry is applied.
 
@@ -9,8 +9,10 @@ an old backlog drains.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Hashable, Iterator, Mapping
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
 
 from .._types import GroupId, Millis
@@ -20,6 +22,23 @@ if TYPE_CHECKING:
 
 STUCK_SECONDS: Final = 20
 """Twice the time after which a coordinator aborts an undecided transaction."""
+
+_MISSING_SHOWN: Final = 5
+
+_WORD: Final = re.compile(r"[A-Za-z][\w./-]*")
+"""A group name that a shell and the command line both take as it is."""
+
+_FULL: Final = {
+    "messages": (
+        "the backlog of undelivered messages is full, so commands that send get BusyError",
+        "check the targets, which `trioraft explain` lists, or send less",
+    ),
+    "timers": (
+        "the backlog of pending timers is full, so commands that set one get BusyError",
+        "cancel timers, or spread them over more groups",
+    ),
+}
+"""The problem and the next step for each full backlog."""
 
 
 class PendingChannel(NamedTuple):
@@ -42,6 +61,17 @@ class PendingLock(NamedTuple):
     since: float
 
 
+class PendingCommand(NamedTuple):
+    """The pending calls of one kind that name one command."""
+
+    target: GroupId | str | None
+    """None for the group's own object."""
+    name: str
+    kind: str
+    """A noun, such as ``timer``."""
+    calls: int
+
+
 class Pending(NamedTuple):
     timers: int
     first_timer: tuple[str, float] | None
@@ -51,10 +81,19 @@ class Pending(NamedTuple):
     """A bounded selection, oldest first."""
     lock: PendingLock | None
     queued: int
-    full: tuple[str, ...]
-    """The backlogs that have reached their limits: ``messages``, ``timers``."""
+    full: Mapping[str, int]
+    """The backlogs that have reached their limits, ``messages`` and ``timers``, each with the
+    number of dead letters that count towards it.
+    """
     failed: int
     failures: tuple[tuple[float, str, str, str], ...]
+    dead_letters: int = 0
+    dropped: int = 0
+    """How many dead letters were dropped at the limit of a group that is not strict."""
+    unavailable: tuple[tuple[GroupId, float], ...] = ()
+    """A bounded selection of the unavailable participants, with the time each was marked."""
+    commands: tuple[PendingCommand, ...] = ()
+    """A bounded selection."""
 
 
 class DeliveryError(Protocol):
@@ -100,7 +139,7 @@ class PendingWatch:
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
-        self.summary = Pending(0, None, 0, (), None, 0, (), 0, ())
+        self.summary = Pending(0, None, 0, (), None, 0, {}, 0, ())
         self._errors: Mapping[str, DeliveryError] = {}
         self._basis: object = None
         self._read_at: Millis = 0
@@ -158,7 +197,7 @@ class PendingWatch:
     @property
     def is_empty(self) -> bool:
         summary = self.summary
-        return not (summary.timers or summary.failed or self.may_get_stuck)
+        return not (summary.timers or summary.failed or summary.unavailable or self.may_get_stuck)
 
     @property
     def overdue(self) -> float:
@@ -218,16 +257,12 @@ class PendingWatch:
 
     def backlog_problems(self) -> Iterator[str]:
         summary = self.summary
-        if "messages" in summary.full:
-            yield (
-                "the backlog of undelivered messages is full, so commands that send get BusyError:"
-                " check the targets, which `trioraft explain` lists, or send less"
-            )
-        if "timers" in summary.full:
-            yield (
-                "the backlog of pending timers is full, so commands that set one get BusyError:"
-                " cancel timers, or spread them over more groups"
-            )
+        for backlog, dead in summary.full.items():
+            text, advice = _FULL[backlog]
+            if dead:
+                text += f". It includes {_counted(dead, 'dead letter')}"
+                advice = f"retry or drop them with {self._letters_command()}. Otherwise {advice}"
+            yield f"{text}: {advice}"
         # Timers fire by the leader's clock, so a follower cannot tell that one is late.
         is_late = self._driver.is_leader and self.overdue >= STUCK_SECONDS
         if is_late and self._is_stuck(summary.first_timer):
@@ -235,6 +270,43 @@ class PendingWatch:
                 f"the first timer is overdue by {self.overdue:,.0f} s: timers wait while the group"
                 " is locked or has too many undelivered messages, which `trioraft explain` shows"
             )
+
+    def command_problems(self) -> Iterator[str]:
+        """Describe the first few commands that pending calls name, and this node's code lacks."""
+        driver = self._driver
+        missing = (
+            each
+            for each in self.summary.commands
+            if driver.host.lacks_command(
+                driver.id if each.target is None else each.target, each.name
+            )
+        )
+        for target, name, kind, calls in islice(missing, _MISSING_SHOWN):
+            is_dead = kind == "dead letter"
+            owner = "this group" if target is None else self._label(target)
+            yield (
+                f"{_counted(calls, kind)} {'name' if calls > 1 else 'names'} the command {name}()"
+                f" of {owner}, which the code on node {driver.host.node_id} lacks"
+                + (
+                    f": add it and retry, or drop, with {self._letters_command()}"
+                    if is_dead
+                    else ", so such calls fail. If it was renamed, keep a command with the old name"
+                    " that calls the new one"
+                )
+            )
+
+    def letter_problems(self) -> Iterator[str]:
+        if count := self.summary.dead_letters:
+            dropped = self.summary.dropped
+            yield (
+                f"the group has {_counted(count, 'dead letter')} (failed timers or messages)"
+                + f", and has dropped {dropped:,} older ones at its limit" * (dropped > 0)
+                + f": list them with {self._letters_command()}, and retry or drop them"
+            )
+
+    def _letters_command(self) -> str:
+        name = self._driver.host.name_of(self._driver.id) or ""
+        return f"`trioraft dead-letters {name if _WORD.fullmatch(name) else self._driver.id}`"
 
     def _label(self, group: GroupId | str) -> str:
         name = group if isinstance(group, str) else self._driver.host.name_of(group)
@@ -256,6 +328,12 @@ class PendingWatch:
             "failures": [
                 {"time": time, "call": call, "class_name": class_name, "text": text}
                 for time, call, class_name, text in summary.failures
+            ],
+            "dead_letters": summary.dead_letters,
+            "dropped": summary.dropped,
+            "unavailable": [
+                {"group": group, "name": self._driver.host.name_of(group), "age": self._age(since)}
+                for group, since in summary.unavailable
             ],
         }
 
@@ -284,6 +362,10 @@ class PendingWatch:
             "error": self._driver.host.lock_error(self._driver.id),
             "is_stuck": self._is_stuck(lock),
         }
+
+
+def _counted(count: int, what: str) -> str:
+    return f"{count:,} {what}{'s' * (count != 1)}"
 
 
 def _head(channel: PendingChannel) -> Hashable:

@@ -63,6 +63,10 @@ class Trouble(enum.Enum):
     """A channel to another group has stopped or is stuck."""
     BACKLOG = "backlog"
     """The backlog of messages or timers is full, or a timer is long overdue."""
+    MISSING_COMMAND = "missing-command"
+    """A timer, a message or a dead letter names a command that this node's code lacks."""
+    DEAD_LETTERS = "dead-letters"
+    """Timers or messages have failed, and wait for an operator."""
     WARNING = "warning"
     """Any other warning."""
 
@@ -77,7 +81,7 @@ class Trouble(enum.Enum):
         return self in _WARNINGS
 
 
-_WARNINGS = {Trouble.STATE, Trouble.QUOTA, Trouble.DELIVERY, Trouble.BACKLOG, Trouble.WARNING}
+_WARNINGS = {Trouble.STATE, Trouble.QUOTA, Trouble.DELIVERY, Trouble.BACKLOG, Trouble.MISSING_COMMAND, Trouble.DEAD_LETTERS, Trouble.WARNING}
 _AVAILABLE = {
     *_WARNINGS,
     Trouble.MEMBER_BEHIND,
@@ -166,8 +170,11 @@ def find_warnings(driver: Driver) -> Iterator[tuple[Trouble, str]]:
     if (watch := pending_of(driver)) is not None:
         yield from ((Trouble.DELIVERY, text) for text in watch.delivery_problems())
         yield from ((Trouble.BACKLOG, text) for text in watch.backlog_problems())
+        yield from ((Trouble.MISSING_COMMAND, text) for text in watch.command_problems())
     for text in machine._trioraft_warnings():
         yield Trouble.WARNING, text
+    if watch is not None:  # last, because they may stay for long, and a status shows only the first
+        yield from ((Trouble.DEAD_LETTERS, text) for text in watch.letter_problems())
 
 
 def _why_too_old(driver: Driver) -> str | None:

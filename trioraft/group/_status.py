@@ -133,8 +133,8 @@ class GroupStatus:
     parked: int = 0
     """The number of queries that wait on this replica for a notification; see `NotYet`."""
     pending: dict[str, Any] | None = None
-    """The timers, undelivered messages, lock and unhandled failures, or None if the group has never
-    used timers, messages or transactions. The monitoring guide lists the keys.
+    """The timers, undelivered messages, lock, unhandled failures and dead letters, or None if the
+    group has never used timers, messages or transactions. The monitoring guide lists the keys.
     """
 
 

@@ -57,6 +57,8 @@ from ._snapshot_traffic import NodeSnapshotTraffic
 from ._ticker import DeadlineQueue, LoopWatch
 from ._versions import CodeVersions
 from .admin._monitor import HealthMonitor
+from ..replicated import Command, Replicated
+from ._hosting import classes_of
 from .placement._directory import Directory
 
 
@@ -111,7 +113,7 @@ class Node:
         self.comparison_pace: Final = ComparisonPace()
         self.counters: Final = announcer.counters
         self.liveness: Final[Mapping[NodeId, Millis]] = peers.liveness
-        self._groups = groups
+        self._groups, self._classes = groups, classes_of(given.placement)
         self._deadlines, self._peers, self._forwards = deadlines, peers, forwards
         self._storage, self._transport = storage, transport
         self.now, self.wall_clock = clock.now, clock.wall
@@ -234,6 +236,22 @@ class Node:
         directory = None if group is None else group.machine
         row = directory.groups.get(group_id) if isinstance(directory, Directory) else None
         return None if row is None else row["name"]
+
+    def lacks_command(self, target: GroupId | str, name: str) -> bool:
+        kind = self._class_of(target)
+        if kind is None or not issubclass(kind, Replicated):
+            return False
+        return not isinstance(kind._trioraft_methods.get(name), Command)
+
+    def _class_of(self, target: GroupId | str) -> type | None:
+        """Return the class of a group that runs here, or of a named group that could."""
+        group, row = self._groups.get(DIRECTORY), None
+        if group is not None and isinstance(directory := group.machine, Directory):
+            target = directory.names.get(target, target) if isinstance(target, str) else target
+            row = None if isinstance(target, str) else directory.groups.get(target)
+        if not isinstance(target, str) and (group := self._groups.get(target)) is not None:
+            return type(group.machine)
+        return None if row is None else self._classes.get(row["class_name"])
 
     def knows_address(self, node_id: NodeId) -> bool:
         return node_id == self.node_id or node_id in self._peers

@@ -445,6 +445,12 @@ GAUGES: Final = {
         "",
         "Timers, and messages without an error handler, that have failed in the groups led here",
     ),
+    "dead_letters": ("", "Dead letters of the groups led here, which wait for an operator"),
+    "dead_letters_dropped": ("", "Dead letters that those groups have dropped at their limit"),
+    "participants_unavailable": (
+        "",
+        "Groups that the coordinators led here have marked as unavailable, once per coordinator",
+    ),
     "group_undelivered_messages": (
         "group name target",
         "Undelivered messages of the groups led here that have waited longest, by target",
@@ -490,6 +496,9 @@ def _pending_values(pending: dict[str, Any]) -> dict[str, Any]:
         "groups_locked": pending["locked"],
         "lock_age_seconds": pending["lock_age"],
         "unhandled_failures": pending["failed"],
+        "dead_letters": pending["dead_letters"],
+        "dead_letters_dropped": pending["dropped"],
+        "participants_unavailable": pending["unavailable"],
         "group_undelivered_messages": messages,
         "group_lock_age_seconds": locks,
     }

@@ -1,4 +1,4 @@
-"""The timers, undelivered messages and locks of a node's groups, for its status report."""
+"""The timers, undelivered messages, dead letters and locks of a node's groups, for its status."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ def has_exchange(machine: StateMachine) -> bool:
 
 
 def report_pending(watch: PendingWatch) -> dict[str, Any]:
-    """Return `GroupStatus.pending` without the texts of the application's exceptions, which may
-    quote its data. The ``read`` right does not cover that.
+    """Return `GroupStatus.pending` without the texts of the application's exceptions or of a
+    `WireError`, which may quote its data. The ``read`` right does not cover that.
     """
     report = watch.report()
     for failure in report["failures"]:
-        if not hasattr(_errors, failure["class_name"]):
+        if failure["class_name"] == "WireError" or not hasattr(_errors, failure["class_name"]):
             failure["text"] = None
     return report
 
@@ -81,6 +81,9 @@ class PendingGroups:
             "locked": sum(each.lock is not None for each in summaries),
             "lock_age": max((watch.lock_age for watch in watches), default=0.0),
             "failed": sum(each.failed for each in summaries),
+            "dead_letters": sum(each.dead_letters for each in summaries),
+            "dropped": sum(each.dropped for each in summaries),
+            "unavailable": sum(len(each.unavailable) for each in summaries),
             "groups": [
                 self._row(group_id, led[group_id])
                 for group_id in heapq.nlargest(_SHOWN, shown, key=lambda each: _rank(led[each]))
@@ -93,9 +96,10 @@ class PendingGroups:
         return row | {
             "channels": row["channels"][:_CHANNELS_SHOWN],
             "failures": row["failures"][-1:],
+            "unavailable": row["unavailable"][:_CHANNELS_SHOWN],
         }
 
 
-def _rank(watch: PendingWatch) -> tuple[float, int, int]:
+def _rank(watch: PendingWatch) -> tuple[float, int, int, int]:
     wait = max(watch.lock_age, watch.oldest, watch.overdue)
-    return wait, watch.summary.failed, watch.summary.timers
+    return wait, watch.summary.dead_letters, watch.summary.failed, watch.summary.timers

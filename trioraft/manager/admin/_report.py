@@ -392,6 +392,8 @@ _WARNING_KINDS: Final = {
     Trouble.QUOTA: "quota",
     Trouble.DELIVERY: "delivery",
     Trouble.BACKLOG: "backlog",
+    Trouble.MISSING_COMMAND: "missing-command",
+    Trouble.DEAD_LETTERS: "dead-letters",
     Trouble.WARNING: "group-warning",
 }
 """The problem kind under which each group warning is reported."""
@@ -403,6 +405,8 @@ _GROUP_TITLES: Final = {
     "quota": ("is running out of quota", "are running out of quota"),
     "delivery": ("cannot deliver messages", "cannot deliver messages"),
     "backlog": ("has a backlog", "have a backlog"),
+    "missing-command": ("needs a command that is missing", "need commands that are missing"),
+    "dead-letters": ("has dead letters", "have dead letters"),
     "group-warning": ("needs attention", "need attention"),
 }
 """The predicate of each kind's title, in singular and plural."""

@@ -41,6 +41,8 @@ class _Survey(NamedTuple):
     lock: Lock | None
     failed: int
     failures: tuple[tuple[float, str, str, str], ...]
+    letters: tuple[int, int, int]
+    """How many dead letters there are, and how many were ever created and dropped."""
 
 
 class Courier:
@@ -57,6 +59,7 @@ class Courier:
         self.lock_problem: str | None = None
         """Why the coordinator that this group waits for cannot be contacted."""
         self._failed: int | None = None
+        self._letters: tuple[int, int, int] | None = None
 
     async def run(self) -> None:
         """Work until cancelled. It may be called again after an error."""
@@ -71,6 +74,7 @@ class Courier:
                 self._is_ticking = True
                 self._tasks.start(self._tick)
             self._log_failures(survey)
+            self._log_letters(survey.letters)
             deadline = min(self._firing.act(survey.timers), self._watch_lock(survey.lock))
             with trio.move_on_at(deadline):
                 await self._wakeup.wait()
@@ -83,6 +87,7 @@ class Courier:
             exchange.transactions.locked(),
             exchange.failed,
             exchange.failures,
+            (len(exchange.letters), exchange.letters.created, exchange.letters.dropped),
         )
 
     def _log_failures(self, survey: _Survey) -> None:
@@ -90,6 +95,17 @@ class Courier:
         self._failed = survey.failed
         for _, what, class_name, text in survey.failures[-count:] if count > 0 else ():
             self._tasks.warn("failed call", f"the {what} has failed: {class_name}: {text}")
+
+    def _log_letters(self, letters: tuple[int, int, int]) -> None:
+        (_, known, reported), self._letters = self._letters or letters, letters
+        count, created, dropped = letters
+        advice = f"run `trioraft dead-letters {self._replica.id}`"
+        if created > known:
+            text = f"a failed call is kept as dead letter {created} ({count:,} in all): {advice}"
+            self._tasks.warn("dead letter", text)
+        if dropped > reported:
+            text = f"the oldest dead letter was dropped at the limit ({dropped:,} so far): {advice}"
+            self._tasks.warn("dropped letter", text)
 
     async def _tick(self) -> None:
         """Add entries until the line has the indexes that it needs, in ever larger batches."""

@@ -4,18 +4,22 @@ called between two commands.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from itertools import chain, islice
 from typing import Any, Final
 
 from ..._types import GroupId
-from ...group import Pending, PendingChannel, PendingLock
+from ...group import Pending, PendingChannel, PendingCommand, PendingLock
 from ...wire import decode_value
-from ._channels import LIBRARY, Channel, key_of
+from ._channels import LIBRARY, Channel, address_of, key_of
+from ._commands import OWN
 from ._exchange import Exchange
 
 CHANNELS_MAX: Final = 50
-"""The most channels in a summary."""
+"""The most channels in a summary, and the most unavailable participants."""
+
+_COMMANDS_MAX: Final = 200
+"""The most pairs of a target and a command in a summary, for each kind of pending call."""
 
 _SCANNED_MAX: Final = 10_000
 _DECISION_BYTES_MAX: Final = 64
@@ -44,6 +48,8 @@ def summarize(exchange: Exchange, preferred: Collection[str]) -> Pending:
             )
     lock, timer = exchange.transactions.locked(), next(exchange.timers.earliest(), None)
     loads = {"messages": exchange.messages_load, "timers": exchange.timers_load}
+    full, letters = tuple(name for name, load in loads.items() if load >= 1), exchange.letters
+    dead = {"messages": letters.messages, "timers": letters.timers}
     return Pending(
         timers=len(exchange.timers),
         first_timer=None if timer is None else (timer[0], timer[1].due),
@@ -51,10 +57,25 @@ def summarize(exchange: Exchange, preferred: Collection[str]) -> Pending:
         channels=tuple(sorted(found.values(), key=lambda each: each.since)),
         lock=lock and PendingLock(lock.key, lock.coordinator, lock.awaited, lock.time),
         queued=len(exchange.line),
-        full=tuple(name for name, load in loads.items() if load >= 1),
+        full={name: dead[name] if exchange.counts_letters else 0 for name in full},
         failed=exchange.failed,
         failures=exchange.failures,
+        dead_letters=len(letters),
+        dropped=letters.dropped,
+        unavailable=tuple(islice(exchange.transactions.unavailable.items(), CHANNELS_MAX)),
+        commands=tuple(_commands(exchange)),
     )
+
+
+def _commands(exchange: Exchange) -> Iterator[PendingCommand]:
+    for index, own, sent in (
+        (exchange.timers.commands, "timer", ""),
+        (exchange.channels.commands, "error handler", "undelivered message"),
+        (exchange.letters.commands, "dead letter", "dead letter"),
+    ):
+        for key, name, count in islice(index, _COMMANDS_MAX):
+            target, kind = (None, own) if key == OWN else (address_of(key), sent)
+            yield PendingCommand(target, name, kind, count)
 
 
 def state_of(exchange: Exchange, key: int) -> str | None:

@@ -149,20 +149,20 @@ function nameGroups(ids) {
   return `Groups ${ids.slice(0, others ? 3 : 4).join(", ")}${others}`;
 }
 
-function showPending({ timers, messages, locked, failed, groups }) {
+function showPending({ timers, messages, locked, failed, dead_letters: letters, groups }) {
   // Once shown, the section stays, because brief locks and messages would make it flicker.
   if (groups.length) get("pending").hidden = false;
-  const totals = [count(timers, "timer"), count(messages, "undelivered message"), count(locked, "lock"), count(failed, "unhandled failure")];
+  const totals = [count(timers, "timer"), count(messages, "undelivered message"), count(locked, "lock"), count(failed, "unhandled failure"), count(letters, "dead letter")];
   setText(get("pending-text"), `In the groups led here: ${totals.join(", ")}.`);
   showRows(get("pending-rows"), groups, ({ group }) => group, (row, each) => {
     const isStuck = each.lock?.is_stuck || each.channels.some((channel) => channel.is_stuck || channel.is_stopped);
-    row.dataset.severity = isStuck ? "warning" : "info";
+    row.dataset.severity = isStuck || each.dead_letters ? "warning" : "info";
     fill(row, { name: `Group ${each.name ?? each.group}.`, text: describePending(each) });
   });
 }
 
 /** Return a sentence, with a space before it, for each thing that a group waits for. */
-function describePending({ timers, overdue, channels, lock, failed, failures }) {
+function describePending({ timers, overdue, channels, lock, failed, failures, dead_letters: letters, dropped, unavailable }) {
   const parts = [];
   if (lock) parts.push(`locked for ${duration(lock.age)} by transaction ${lock.transaction}, which waits for the ${lock.waits_for} of group ${lock.name ?? lock.group}${lock.error ? `: ${lock.error}` : ""}`);
   for (const channel of channels) {
@@ -170,6 +170,11 @@ function describePending({ timers, overdue, channels, lock, failed, failures }) 
     const state = channel.is_stopped ? ", stopped" : "";
     parts.push(`${what} to group ${channel.name ?? channel.target}, the oldest for ${duration(channel.age)}${state}${channel.error ? `: ${channel.error}` : ""}`);
   }
+  for (const { group, name, age } of unavailable) {
+    parts.push(`group ${name ?? group} has been unavailable for ${duration(age)}, so transactions with it are aborted`);
+  }
+  if (letters) parts.push(count(letters, "dead letter"));
+  if (dropped) parts.push(`${count(dropped, "dead letter")} dropped at the limit`);
   if (timers) parts.push(count(timers, "timer") + (overdue >= 1 ? `, the first overdue by ${duration(overdue)}` : ""));
   const last = failures.at(-1);
   if (last) parts.push(`${count(failed, "unhandled failure")}, the latest in ${last.call}: ${last.class_name}${last.text ? `: ${last.text}` : ""}`);
