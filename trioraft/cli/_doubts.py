@@ -7,7 +7,7 @@ checked with linearizable reads of both groups, so ordinary traffic is never rep
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from hashlib import blake2b
 from typing import Any, Final
@@ -18,6 +18,7 @@ import trio
 from .._errors import BusyError, GroupNotFoundError, NotAllowedError, RaftError, UnknownMethodError
 from .._types import GroupId, NodeId
 from ._connect import Nodes, Report
+from ._pending import label
 
 DECISIONS: Final = ("committed", "aborted")
 
@@ -84,6 +85,18 @@ class Survey:
         """The nodes that could not be asked, with the reason."""
         self.unread: dict[GroupId, str | None] = {}
         """The groups that could not be examined, with their names."""
+
+    def gaps(self) -> Report:
+        return {
+            "missed": [{"node": node_id, "error": text} for node_id, text in self.missed.items()],
+            "unread": [{"group": each, "name": name} for each, name in sorted(self.unread.items())],
+        }
+
+    def gap_lines(self) -> Iterator[str]:
+        for node_id, text in self.missed.items():
+            yield f"node {node_id} could not be asked: {text}"
+        for group_id, name in sorted(self.unread.items()):
+            yield f"{label(group_id, name)} could not be examined: run `trioraft explain` for it"
 
     # --- requests ---------------------------------------------------------------------------------
 

@@ -156,20 +156,6 @@ def _lines(found: Transaction | Channel, only: str | None = None) -> Iterator[st
                 yield f"    needs --force: {choice['objection']}"
 
 
-def _gaps(survey: Survey) -> Report:
-    return {
-        "missed": [{"node": node_id, "error": text} for node_id, text in survey.missed.items()],
-        "unread": [{"group": each, "name": name} for each, name in sorted(survey.unread.items())],
-    }
-
-
-def _gap_lines(survey: Survey) -> Iterator[str]:
-    for node_id, text in survey.missed.items():
-        yield f"node {node_id} could not be asked: {text}"
-    for group_id, name in sorted(survey.unread.items()):
-        yield f"{label(group_id, name)} could not be examined: run `trioraft explain` for it"
-
-
 async def list_doubts(options: Namespace) -> int:
     async with open_nodes(options) as cluster:
         survey = Survey(cluster, options.timeout)
@@ -179,14 +165,14 @@ async def list_doubts(options: Namespace) -> int:
     document = {
         "transactions": [*map(_document, transactions)],
         "channels": [*map(_document, channels)],
-        **_gaps(survey),
+        **survey.gaps(),
     }
     is_complete = not (survey.missed or survey.unread)
     lines = [line for each in found for line in _lines(each)] or [
         "nothing is in doubt" + " in the groups that were examined" * (not is_complete)
     ]
     code = EXIT_OK if is_complete and not found else EXIT_PROBLEM
-    return finish(options, document, [*lines, *_gap_lines(survey)], code)
+    return finish(options, document, [*lines, *survey.gap_lines()], code)
 
 
 async def settle(options: Namespace) -> int:
@@ -202,7 +188,7 @@ async def settle(options: Namespace) -> int:
             )
         found = matches[0]
         if not options.json:
-            for line in (*_lines(found, action), *_gap_lines(survey)):
+            for line in (*_lines(found, action), *survey.gap_lines()):
                 print_line(line)
         choice = _choices(found)[action]
         if choice["objection"] and not options.force:
@@ -213,7 +199,7 @@ async def settle(options: Namespace) -> int:
             result, text = await _close(survey, found, action, options.timeout)
         else:
             result, text = await _decide(survey, found, action, options.timeout)
-    return finish(options, {"id": found.id, "action": action, **result, **_gaps(survey)}, [text])
+    return finish(options, {"id": found.id, "action": action, **result, **survey.gaps()}, [text])
 
 
 async def _decide(
