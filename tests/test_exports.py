@@ -33,6 +33,7 @@ PUBLIC = {
     "CorruptLogError",
     "CorruptSnapshotError",
     "Counters",
+    "DeadLetter",
     "DigestFailed",
     "DiskSpaceChanged",
     "EntryId",

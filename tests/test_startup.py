@@ -98,6 +98,7 @@ def test_clients_and_client_commands_load_no_code_of_a_node(terminal: Terminal) 
         *("put key value --ttl 1h", "get key", "scan", "call kv count", "delete key"),
         *(f"lock key -- {sys.executable} -S -c pass", "status", "list-groups", "members kv"),
         *("create-group jobs Queue --replicas 1", "quota jobs 1MB", "plan", "in-doubt", "admit"),
+        *("dead-letters", "dead-letters kv"),
     ]
     loaded = loaded_by(terminal, COMMANDS, *lines)
     assert "trioraft.client" in loaded

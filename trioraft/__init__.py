@@ -70,7 +70,12 @@ if _typing.TYPE_CHECKING:
         open_manager as open_manager,
         open_node as open_node,
     )
-    from .client import Cluster as Cluster, PlacedGroup as PlacedGroup, PlannedMove as PlannedMove
+    from .client import (
+        Cluster as Cluster,
+        DeadLetter as DeadLetter,
+        PlacedGroup as PlacedGroup,
+        PlannedMove as PlannedMove,
+    )
     from .core import GroupConfig as GroupConfig, Role as Role
     from .group import (
         AppliedEntry as AppliedEntry,
@@ -153,7 +158,7 @@ _lazy.export(
     globals(),
     {
         ".bridge": "connect http_app open_http open_manager open_node",
-        ".client": "Cluster PlacedGroup PlannedMove",
+        ".client": "Cluster DeadLetter PlacedGroup PlannedMove",
         ".core": "GroupConfig Role",
         ".group": "AppliedEntry GroupStatus LeaderChange RaftGroup ReadLevel Reset StaleRead",
         ".manager": (

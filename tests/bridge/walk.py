@@ -164,10 +164,17 @@ async def membership(mode, node, other):
     assert await lost.value.fate() == "unknown"
 
 
+async def dead_letters(api, group):
+    assert await api.list_dead_letters(group) == []
+    assert await api.retry_dead_letters(group, [1]) == {1: "unknown"}
+    assert await api.drop_dead_letters(group, "all") == {}
+
+
 async def named_groups_of_node(node):
     placed = await node.create_group("a", Map, replicas=1)
     assert [await node.find_group("a")] == await node.list_groups() == [placed]
     assert await node.open("a", Map).count() == await node.open(placed.id, Map).count() == 0
+    await dead_letters(node, "a")
     assert await node.plan() == await node.rebalance() == []
     with pytest.raises(trioraft.PlacementError, match="no node would be left"):
         await node.decommission(node.node_id)
@@ -195,6 +202,7 @@ async def client(mode, cluster):
         assert entry.index == 1
         break
     assert [placed.name for placed in await cluster.list_groups()] == ["b"]
+    await dead_letters(cluster, "b")
     assert await cluster.plan() == await cluster.rebalance() == []
     with pytest.raises(trioraft.ConfigError, match="not enabled on node 9"):
         await cluster.decommission(9)

@@ -1,6 +1,7 @@
 """Timers, messages and locks in the status, `explain` and the metrics."""
 
 import threading
+import uuid
 from contextlib import asynccontextmanager
 
 import pytest
@@ -17,7 +18,7 @@ from trioraft.manager import group_report, group_rows, node_report
 from trioraft.manager._manager_base import parts_of
 from trioraft.manager.service import _doubts
 from trioraft.replicated import Call, CallCodec
-from trioraft.replicated.exchange import _exchange, _summary
+from trioraft.replicated.exchange import _exchange, _letters, _summary
 from trioraft.web._site import Site
 
 SHOP, PEER, LOST = 1, 2, 3
@@ -106,16 +107,17 @@ async def test_a_group_without_an_exchange_has_nothing_pending(virtual_time):
             await _doubts.settle(parts_of(manager), SHOP, "1", True)
 
 
-async def test_timers_and_failures_are_shown_and_are_no_problem(virtual_time):
+async def test_timers_and_failures_are_shown_without_the_text_of_the_application(virtual_time):
     async with open_shops() as (manager, shop):
         for delay in (1, 900, 901):
             await shop.fail_later(delay)
         await shop.send(PEER)
         await trio.sleep(30)
         report = group_report(manager, SHOP)
-        assert report["trouble"] is None
+        assert (report["trouble"]["kind"], report["trouble"]["answers"]) == ("dead-letters", True)
         assert [*pending_lines(report["pending"])] == [
             "2 pending timers",
+            "1 dead letter",
             "1 unhandled failure, the latest first:",
             "  timer fail(): ValueError",
         ]
@@ -125,7 +127,7 @@ async def test_timers_and_failures_are_shown_and_are_no_problem(virtual_time):
         assert b"secret" not in status.body
         assert "timers     2 pending" in [*status_lines(value_of(status))]
         head, first, *_ = group_lines(group_rows(manager))
-        assert (head.split()[-3:-1], first.split()[-2:]) == (["timers", "messages"], ["2", "0"])
+        assert (head.split()[-3:-1], first.split()[-7:-5]) == (["timers", "messages"], ["2", "0"])
         metrics = metrics_of(manager)
         assert (metrics["timers_pending"], metrics["unhandled_failures"]) == (2, 1)
 
@@ -240,6 +242,95 @@ async def test_the_page_shows_what_a_group_waits_for_as_text():
             await browser.wait_text(f"1 message to group {name}, the oldest for")
             await browser.wait_text("00000000000000ff, which waits for the decision of group 3")
             await browser.wait_text("1 timer, 2 undelivered messages, 1 lock, 1 unhandled failure")
+            await browser.wait_text("1 unhandled failure, 1 dead letter")
             assert await browser.evaluate("document.documentElement.scrollWidth") <= 390
             assert await browser.evaluate("document.images.length") == 0
             assert not browser.complaints
+
+
+async def test_dead_letters_are_a_warning_until_they_are_resolved(
+    virtual_time, monkeypatch, caplog
+):
+    monkeypatch.setattr(_letters, "LETTERS_MAX", 2)
+    async with open_shops() as (manager, shop):
+        for _ in range(3):
+            await shop.fail_later(1)
+        await trio.sleep(5)
+        [problem] = problems_of(manager, "dead-letters")
+        assert (problem["severity"], problem["title"]) == ("warning", "Group 1 has dead letters")
+        for fact in ("2 dead letters", "dropped 1", "`trioraft dead-letters 1`"):
+            assert fact in problem["text"]
+        line = "letters    2 dead letters, and 1 dropped at the limit; see group 1"
+        assert line in [*status_lines(node_report(manager))]
+        metrics = metrics_of(manager)
+        assert (metrics["dead_letters"], metrics["dead_letters_dropped"]) == (2, 1)
+        assert "is kept as dead letter" in caplog.text
+        assert "was dropped at the limit (1 so far)" in caplog.text
+
+        await manager.drop_dead_letters(SHOP, "all")
+        await trio.sleep(5)
+        assert manager.get_group(SHOP).status().warnings == ()
+        assert not problems_of(manager, "dead-letters")
+        metrics = metrics_of(manager)
+        assert (metrics["dead_letters"], metrics["dead_letters_dropped"]) == (0, 1)
+
+
+class StrictShop(Shop, strict=True):
+    pass
+
+
+@pytest.mark.parametrize("kind", [Shop, StrictShop])
+async def test_a_full_backlog_names_the_dead_letters_that_fill_it(virtual_time, monkeypatch, kind):
+    monkeypatch.setattr(_exchange, "TIMERS_MAX", 3)
+    async with open_shops(kind) as (manager, shop):
+        for delay in (0, 0, *[900] * (1 if kind is StrictShop else 3)):
+            await shop.fail_later(delay)
+            await trio.sleep(2)
+        [problem] = problems_of(manager, "backlog")
+        assert ("2 dead letters" in problem["text"]) == (kind is StrictShop)
+        assert ("trioraft dead-letters 1" in problem["text"]) == (kind is StrictShop)
+
+
+async def test_an_unavailable_participant_is_shown(virtual_time):
+    async with open_shops() as (manager, shop):
+        plan = [[id, [CallCodec().encode(Call("add", 1, {}))]] for id in (SHOP, LOST)]
+        begin = Call("trioraft/begin", 1, {"key": 1, "plan": plan, "is_atomic": True})
+        await manager.get_group(SHOP).propose(begin)
+        await trio.sleep(15)
+        pending = group_report(manager, SHOP)["pending"]
+        assert [(each["group"], round(each["age"])) for each in pending["unavailable"]] == [(3, 5)]
+        assert next(pending_lines(pending)).startswith("group 3 has been unavailable for 5 s")
+        lines = status_lines(node_report(manager))
+        assert any("1 unavailable participant; see group 1" in line for line in lines)
+        assert metrics_of(manager)["participants_unavailable"] == 1
+
+
+async def test_the_report_of_an_older_node_is_formatted(virtual_time):
+    async with open_shops() as (manager, shop):
+        await shop.fail_later(0)
+        await trio.sleep(2)
+        report = node_report(manager)
+        for pending in (report["pending"], *report["pending"]["groups"]):
+            for key in ("dead_letters", "dropped", "unavailable"):
+                del pending[key]
+        assert "failures   1 without a handler; see group 1" in [*status_lines(report)]
+        assert next(pending_lines(pending)).startswith("1 unhandled failure")
+
+
+async def test_a_report_does_not_quote_an_argument_that_was_rejected(virtual_time):
+    class Typed(Shop, strict=True):
+        @command
+        def fail_later(self, delay: uuid.UUID) -> None:
+            pass
+
+    class Sender(Shop):
+        @command
+        def leak(self) -> None:
+            self.context.send(4, Shop.fail_later, "a secret")
+
+    async with open_shops(Sender) as (manager, shop):
+        await manager.add_group(4, Typed(), members={1})
+        await shop.leak()
+        await trio.sleep(5)
+        assert "a secret" in manager.get_group(SHOP).status().pending["failures"][0]["text"]
+        assert "a secret" not in str([node_report(manager), group_report(manager, SHOP)])

@@ -475,6 +475,7 @@ async def use_on_any_loop(manager: trioraft.MultiRaftManager) -> None:
         assert_type(await cluster.rebalance(), list[trioraft.PlannedMove])
         assert_type(await cluster.decommission(3), list[trioraft.PlannedMove])
         assert_type(await cluster.cancel_decommission(3), None)
+        assert_type(await cluster.list_dead_letters("books"), list[trioraft.DeadLetter])
         await cluster.resize_group("books", replicas=5)
         await cluster.delete_group("books")
 

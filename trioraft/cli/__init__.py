@@ -19,6 +19,7 @@ Commands:
 - `_lock`, `_process_group`: run a command while holding a lock.
 - `_node`: status, membership and placement, on a running node.
 - `_objects`: ``upgrade`` and ``quota``.
+- `_letters`: ``dead-letters``.
 - `_inspect`, `_fsck`: read-only checks of data directories.
 - `_backup`: ``backup`` and ``restore``.
 - `_recover`: forced recovery after the loss of a majority.

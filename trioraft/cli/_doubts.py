@@ -86,6 +86,11 @@ class Survey:
         self.unread: dict[GroupId, str | None] = {}
         """The groups that could not be examined, with their names."""
 
+    @property
+    def rows(self) -> list[Report]:
+        """What `begin` has collected from the leaders, by group id."""
+        return [self._rows[each] for each in sorted(self._rows)]
+
     def gaps(self) -> Report:
         return {
             "missed": [{"node": node_id, "error": text} for node_id, text in self.missed.items()],
@@ -159,7 +164,7 @@ class Survey:
         return await connection.call(method, group_id, *arguments)
 
     async def begin(self) -> None:
-        """Collect the groups that are locked or have undelivered messages."""
+        """Collect the groups that are locked, or have undelivered messages or dead letters."""
         unsure, current = await self._collect(), set[GroupId]()
         for group_id in sorted(unsure):
             if len(self._failures) < _FAILURES_MAX:

@@ -52,7 +52,7 @@ def pending_lines(pending: Report | None) -> Iterator[str]:
 
 
 def describe_letters(pending: Report) -> str:
-    dropped = f", and {pending['dropped']:,} dropped at the limit" * (pending["dropped"] > 0)
+    dropped = f", and {pending['dropped']:,} dropped at the limit" if pending["dropped"] else ""
     return counted(pending["dead_letters"], "dead letter") + dropped
 
 

@@ -21,6 +21,7 @@ Modules:
 - `_proxies`: opens proxies by name or id. Nodes use it too, for groups that they do not host.
 - `_locate`: looks up named groups. `_placed` has their value types.
 - `_sharded`: sharded maps over named groups.
+- `_letters`: lists, retries and drops dead letters.
 - `_moves`: follows a decommission or a rebalance.
 - `_group`: leader discovery and retries for one group.
 - `_pool`: the interface of the connections that all groups share.
@@ -39,6 +40,11 @@ from ._connection import (
     connect_peer as connect_peer,
 )
 from ._group import RemoteGroup as RemoteGroup, Route as Route
+from ._letters import (
+    DeadLetter as DeadLetter,
+    GroupLetters as GroupLetters,
+    describe_started as describe_started,
+)
 from ._locate import CONFIRM_TIMEOUT as CONFIRM_TIMEOUT, locate as locate
 from ._moves import (
     STALL_SECONDS as STALL_SECONDS,
@@ -56,4 +62,4 @@ from ._placed import (
 from ._pool import ConnectionPool as ConnectionPool, Link as Link, in_batches as in_batches
 from ._proxies import Proxies as Proxies, check_target as check_target
 from ._sharded import ShardedMaps as ShardedMaps, sharded_map_of as sharded_map_of
-from ._untyped import identify as identify
+from ._untyped import identify as identify, letters_of as letters_of

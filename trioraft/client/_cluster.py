@@ -6,7 +6,7 @@ import math
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 import trio
 
@@ -33,6 +33,7 @@ from ._client_pool import ClientPool
 from ._connection import DEFAULT_CONFIG, connect_node
 from ._deprecated import DeprecatedClusterMembers
 from ._group import RemoteGroup, RemoteTail
+from ._letters import DeadLetter, GroupLetters
 from ._locate import read_group
 from ._moves import follow_moves, read_move
 from ._placed import PlacedGroup, PlannedMove, check_name
@@ -406,6 +407,66 @@ class Cluster(DeprecatedClusterMembers, Transactor):
         *Cancellation:* the call may still take effect.
         """
         await self._call("cancel-decommission", node_id)
+
+    async def list_dead_letters(
+        self, group_id: GroupId | str, *, after: int = 0, limit: int | None = None
+    ) -> list[DeadLetter]:
+        """Return the timers and messages of a group that have failed, oldest first. They contain
+        application data, so this requires the ``operate`` right.
+
+        The list is fetched in pages, so it is not a point-in-time view. It has no letter that is
+        newer than the call.
+
+        Args:
+            group_id: the group's name or id.
+            after: return only letters with a higher `DeadLetter.id`.
+            limit: the most letters to return.
+
+        Raises:
+            ConfigError: an argument is invalid, or the group has no replicated object.
+            GroupNotFoundError, NotAllowedError, NotLeaderError: see `open`.
+
+        *Cancellation:* has no side effects.
+        """
+        self._guard.check("Cluster.list_dead_letters")
+        return await GroupLetters(self._pool, group_id).read(after, limit)
+
+    async def retry_dead_letters(
+        self, group_id: GroupId | str, ids: Iterable[int] | Literal["all"]
+    ) -> dict[int, Literal["retried", "unknown", "full"]]:
+        """Make dead letters timers and messages again. It requires the ``operate`` right.
+
+        The call does not wait for them to run, and works while the object is locked. One that fails
+        again becomes a new dead letter. If any `DeadLetter.has_started`, a `RuntimeWarning` is
+        issued before the first is retried.
+
+        Args:
+            ids: their ids, or ``"all"`` for those that exist when the call begins.
+
+        Returns: the outcome for each id. ``unknown``: the group has no such letter. ``full``: the
+            letter was kept, because the backlog has no room for it. If a response is lost, the
+            request is repeated, and letters that are gone by then count as ``retried``.
+
+        Raises:
+            OutcomeUnknownError: the group stopped responding for `patience`, and some letters may
+                have been retried. Calling again with the same ids retries none of them twice.
+            RaftError: see `list_dead_letters`.
+
+        *Cancellation:* some letters may be retried. The others are kept.
+        """
+        self._guard.check("Cluster.retry_dead_letters")
+        return await GroupLetters(self._pool, group_id).retry(ids)
+
+    async def drop_dead_letters(
+        self, group_id: GroupId | str, ids: Iterable[int] | Literal["all"]
+    ) -> dict[int, Literal["dropped", "unknown"]]:
+        """Discard dead letters for good. The arguments, the result and the errors are like those of
+        `retry_dead_letters`.
+
+        *Cancellation:* some letters may be dropped.
+        """
+        self._guard.check("Cluster.drop_dead_letters")
+        return await GroupLetters(self._pool, group_id).drop(ids)
 
     async def _call(self, method: str, *arguments: Any, is_idempotent: bool = True) -> Any:
         """Call a method of the group directory, and retry while the cluster is starting."""

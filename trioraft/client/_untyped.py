@@ -5,6 +5,12 @@ from __future__ import annotations
 from .._types import GroupId
 from ._cluster import Cluster
 from ._group import RemoteGroup
+from ._letters import GroupLetters
+
+
+def letters_of(cluster: Cluster, name_or_id: GroupId | str) -> GroupLetters:
+    """Begin an operation on a group's dead letters, for a caller that shows warnings itself."""
+    return GroupLetters(cluster._pool, name_or_id)
 
 
 async def identify(cluster: Cluster, name_or_id: GroupId | str) -> tuple[GroupId, str]:

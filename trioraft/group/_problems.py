@@ -81,7 +81,15 @@ class Trouble(enum.Enum):
         return self in _WARNINGS
 
 
-_WARNINGS = {Trouble.STATE, Trouble.QUOTA, Trouble.DELIVERY, Trouble.BACKLOG, Trouble.MISSING_COMMAND, Trouble.DEAD_LETTERS, Trouble.WARNING}
+_WARNINGS = {
+    Trouble.STATE,
+    Trouble.QUOTA,
+    Trouble.DELIVERY,
+    Trouble.BACKLOG,
+    Trouble.MISSING_COMMAND,
+    Trouble.DEAD_LETTERS,
+    Trouble.WARNING,
+}
 _AVAILABLE = {
     *_WARNINGS,
     Trouble.MEMBER_BEHIND,

@@ -34,6 +34,7 @@ from .._types import GroupId, GroupKey, NodeId
 from ..client import (
     Connection,
     ConnectionPool,
+    GroupLetters,
     Link,
     PlacedGroup,
     Proxies,
@@ -66,6 +67,7 @@ class GroupCaller:
 
     def __init__(self, parts: NodeParts, service: Service) -> None:
         self._parts, self._service = parts, service
+        self._pool: ConnectionPool | None = None
         self._proxies: Proxies | None = None
 
     def open(self, target: GroupId | str, kind: type[T]) -> T:
@@ -74,11 +76,21 @@ class GroupCaller:
         Raises:
             RaftError: the node is stopping.
         """
+        pool = self._started_pool()
+        if self._proxies is None:
+            self._proxies = Proxies(pool)
+        return self._proxies.open(target, kind)
+
+    def letters(self, target: GroupId | str) -> GroupLetters:
+        """Begin an operation on a group's dead letters. The errors are those of `open`."""
+        return GroupLetters(self._started_pool(), target)
+
+    def _started_pool(self) -> ConnectionPool:
         if self._parts.hosting.is_stopping:
             raise RaftError(f"node {self._parts.node_id} is stopping")
-        if self._proxies is None:
-            self._proxies = Proxies(start_pool(self._parts, self._service))
-        return self._proxies.open(target, kind)
+        if self._pool is None:
+            self._pool = start_pool(self._parts, self._service)
+        return self._pool
 
     def has_opened(self, calls: Calls) -> bool:
         """See `Proxies.has_opened`."""

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
-from typing import Any, TypeVar, cast
+from typing import Any, Literal, TypeVar, cast
 
 import attrs
 import trio
@@ -23,7 +23,7 @@ from .._errors import (
 )
 from .._machine import StateMachine
 from .._types import EntryId, GroupId, NodeId
-from ..client import PlacedGroup, PlannedMove, ShardedMaps, check_target, follow_moves
+from ..client import DeadLetter, PlacedGroup, PlannedMove, ShardedMaps, check_target, follow_moves
 from ..core import GroupConfig
 from ..group import RaftGroup
 from ..objects import Map, ShardedMap, view_as
@@ -497,6 +497,33 @@ class MultiRaftManager(ManagerBase, Transactor):
         if wait:
             await follow_moves(self.placement.decommissioner.rebalance_progress)
         return moves
+
+    # --- dead letters -----------------------------------------------------------------------------
+
+    async def list_dead_letters(
+        self, group_id: GroupId | str, *, after: int = 0, limit: int | None = None
+    ) -> list[DeadLetter]:
+        """See `Cluster.list_dead_letters`. The group may be on any node. As with the proxies of
+        `open`, there is no timeout.
+
+        *Cancellation:* has no effect.
+        """
+        self._guard.check()
+        return await self._caller.letters(group_id).read(after, limit)
+
+    async def retry_dead_letters(
+        self, group_id: GroupId | str, ids: Iterable[int] | Literal["all"]
+    ) -> dict[int, Literal["retried", "unknown", "full"]]:
+        """See `Cluster.retry_dead_letters`. *Cancellation:* some letters may be retried."""
+        self._guard.check()
+        return await self._caller.letters(group_id).retry(ids)
+
+    async def drop_dead_letters(
+        self, group_id: GroupId | str, ids: Iterable[int] | Literal["all"]
+    ) -> dict[int, Literal["dropped", "unknown"]]:
+        """See `Cluster.drop_dead_letters`. *Cancellation:* some letters may be dropped."""
+        self._guard.check()
+        return await self._caller.letters(group_id).drop(ids)
 
     # --- nodes ------------------------------------------------------------------------------------
 

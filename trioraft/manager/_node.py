@@ -34,6 +34,7 @@ from ..group import (
     GroupScheduler,
     ReplayRecorder,
 )
+from ..replicated import Command, Replicated
 from ..sessions import Token
 from ..storage import DirectoryStorage
 from ..wire import (
@@ -48,6 +49,7 @@ from ._clock import NodeClock
 from ._config import NodeContext, time_of
 from ._dispatcher import Dispatcher
 from ._forwards import Forwards
+from ._hosting import classes_of
 from ._lease_promise import LeasePromise
 from ._load import LoadGauge
 from ._peers import Peers
@@ -57,8 +59,6 @@ from ._snapshot_traffic import NodeSnapshotTraffic
 from ._ticker import DeadlineQueue, LoopWatch
 from ._versions import CodeVersions
 from .admin._monitor import HealthMonitor
-from ..replicated import Command, Replicated
-from ._hosting import classes_of
 from .placement._directory import Directory
 
 

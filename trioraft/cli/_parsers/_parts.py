@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from ..._discovery import DEFAULT_ADDRESS, FILES
 from .._arguments import id_or_name, timeout
@@ -97,12 +97,13 @@ def add_optional(
     text: str,
     *,
     is_repeated: bool = False,
+    **options: Any,
 ) -> None:
     """Add a last positional argument that defaults to None.
 
     With ``nargs="?"`` or ``"*"``, argparse in Python 3.11 rejects ``put KEY --ttl 5 VALUE``.
     """
-    action = parser.add_argument(name, metavar=metavar, help=text)
+    action = parser.add_argument(name, metavar=metavar, help=text, **options)
     action.nargs, action.required = "+" if is_repeated else None, False
 
 

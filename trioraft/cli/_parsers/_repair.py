@@ -10,6 +10,7 @@ from ..._types import GroupId, NodeId
 from .._arguments import (
     Once,
     PerNode,
+    count,
     id_or_name,
     new_directories,
     node_ids,
@@ -21,10 +22,12 @@ from .._defaults import (
     BACKUP_TIMEOUT,
 )
 from ._parts import (
+    GROUP_HELP,
     INSECURE_HELP,
     Commands,
     add_client_command,
     add_command,
+    add_optional,
     connection_options,
     group_filter,
 )
@@ -37,6 +40,7 @@ def add_commands(commands: Commands) -> None:
     _add_fsck(commands)
     _add_recover(commands)
     _add_settle_commands(commands)
+    _add_dead_letters(commands)
 
 
 def _add_backup(commands: Commands) -> None:
@@ -233,6 +237,21 @@ def _add_settle_commands(commands: Commands) -> None:
         action="store_true",
         help="contradict a known decision, preempt a coordinator, or end a working channel",
     )
+
+
+def _add_dead_letters(commands: Commands) -> None:
+    text = "list, retry or drop the timers and messages that have failed"
+    parser = add_client_command(commands, "dead-letters", "_letters:run", text)
+    text = f"{GROUP_HELP} (default: list the groups that have any)"
+    add_optional(parser, "group", "GROUP", text, type=id_or_name)
+    text = "retry or drop (default: list the group's dead letters)"
+    add_optional(parser, "action", "ACTION", text, choices=("retry", "drop"))
+    add_optional(parser, "ids", "ID", "the dead letters to act on", is_repeated=True, type=count)
+    parser.add_argument("--all", action="store_true", help="act on all that the group has now")
+    parser.add_argument(
+        "--after", type=count, default=0, metavar="ID", help="list only those with a higher id"
+    )
+    parser.add_argument("--limit", type=count, metavar="N", help="list at most this many")
 
 
 def _add_floor_option(parser: argparse.ArgumentParser) -> None:

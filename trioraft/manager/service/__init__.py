@@ -15,6 +15,7 @@ Each family of methods has a module, and `_arguments` has the checks that they s
 - `_reads`: runs queries, and follows logs.
 - `_backup`: streams a group's snapshot to a client.
 - `_doubts`: finds and settles transactions and channels that make no progress.
+- `_letters`: lists, retries and drops dead letters.
 """
 
 from ._service import NodeService as NodeService

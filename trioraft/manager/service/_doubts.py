@@ -83,8 +83,8 @@ def _check(*arguments: tuple[Any, type]) -> None:
 
 
 async def pending_groups(parts: NodeParts, after: GroupId = -1) -> list[dict[str, Any]]:
-    """Return a page of the groups that have a lock or undelivered messages, or may have. The
-    ``leader`` of the latter is None.
+    """Return a page of the groups that have a lock, undelivered messages or dead letters, or may
+    have. The ``leader`` of the latter is None.
     """
     _check((after, int))
     hosting, rows = parts.hosting, list[dict[str, Any]]()
@@ -110,10 +110,10 @@ async def _pending_row(driver: Driver | None) -> dict[str, Any] | None:
     if not driver.applier.is_idle:
         await _read(driver, bool)  # served after the watch's own request
         watch.refresh()
-    if not watch.may_get_stuck:
+    if not (watch.may_get_stuck or watch.summary.dead_letters):
         return None
-    report = report_pending(watch)
-    return {"leader": driver.leader, "lock": report["lock"], "channels": report["channels"]}
+    report, keys = report_pending(watch), ("lock", "channels", "dead_letters", "dropped")
+    return {"leader": driver.leader} | {key: report[key] for key in keys}
 
 
 def _is_replaying(driver: Driver) -> bool:

@@ -19,7 +19,7 @@ from .._draining import drain
 from .._operations import Operations
 from ..admin._report import group_rankings, group_report, node_report
 from ..courier import deliver, deliver_returnable
-from . import _backup, _doubts, _groups, _named, _nodes, _objects, _reads
+from . import _backup, _doubts, _groups, _letters, _named, _nodes, _objects, _reads
 
 
 @attrs.frozen
@@ -99,6 +99,9 @@ METHODS: Final[dict[str, Method]] = {
     "channel-state": Method(_doubts.channel_state, "read", of_group=True),
     "settle": Method(_doubts.settle, "operate", of_group=True),
     "close-channel": Method(_doubts.close_channel, "operate", of_group=True),
+    "dead-letters": Method(_letters.list_letters, "operate", of_group=True),
+    "dead-letter-ids": Method(_letters.letter_ids, "operate", of_group=True),
+    "resolve-dead-letters": Method(_letters.resolve_letters, "operate", of_group=True),
     "read": Method(_reads.read, "query", of_group=True),
     "wait": Method(_reads.wait, "query", of_group=True),
     "wait-applied": Method(_reads.wait_applied, "query", of_group=True),

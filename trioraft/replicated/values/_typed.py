@@ -23,7 +23,7 @@ from __future__ import annotations
 import enum
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterator
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import chain
 from typing import Any, Final
 
@@ -450,33 +450,38 @@ def _is_tail(rest: list[Any]) -> bool:
 # --- without a class ------------------------------------------------------------------------------
 
 
-def to_plain_form(packed: Any) -> Any:
+def to_plain_form(packed: Any, *, masks_secrets: bool = False) -> Any:
     """Return a packed value as a person would write it in JSON. Needs no annotation.
 
     Raises:
         WireError: the input is malformed.
     """
+    convert = _masked_plain_form if masks_secrets else to_plain_form
     if type(packed) is dict:
-        return {key: to_plain_form(item) for key, item in packed.items()}
+        return {key: convert(item) for key, item in packed.items()}
     if type(packed) is not list:
         return packed
     tag = packed[0] if packed else None
     match packed[1:]:
         case [inner] if tag in _WHOLE:
-            return to_plain_form(inner)
+            return convert(inner)
         case items if tag in (LIST, TUPLE):
-            return (list if tag == LIST else tuple)(map(to_plain_form, items))
-        case [str(), plain] if tag == LEAF:
-            return to_plain_form(plain)
+            return (list if tag == LIST else tuple)(map(convert, items))
+        case [str(label), plain] if tag == LEAF:
+            is_masked = masks_secrets and label.removeprefix(_CHOSEN) in SECRETS
+            return "**********" if is_masked else convert(plain)
         case [str(label), dict(fields), *_] if tag == RECORD:
-            return ({"$type": label[1:]} if label[:1] == _CHOSEN else {}) | to_plain_form(fields)
+            return ({"$type": label[1:]} if label[:1] == _CHOSEN else {}) | convert(fields)
         case [str(), *items] if tag == ITEMS:
-            return [*map(to_plain_form, items)]
+            return [*map(convert, items)]
         case items if tag in (SORTED, PAIRS):
-            flat = [*map(to_plain_form, items[tag == PAIRS :])]
+            flat = [*map(convert, items[tag == PAIRS :])]
             pairs = [[*pair] for pair in zip(flat[::2], flat[1::2], strict=False)]
             return dict(pairs) if all(map(is_scalar, flat[::2])) else pairs
     raise WireError("a list without its kind")
+
+
+_masked_plain_form: Final = partial(to_plain_form, masks_secrets=True)
 
 
 def names_used(packed: Any) -> Iterator[tuple[str, str]]:
