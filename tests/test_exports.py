@@ -29,6 +29,7 @@ PUBLIC = {
     "CommandContext",
     "CommandFailedError",
     "Codec",
+    "ConditionFailedError",
     "ConfigError",
     "CorruptLogError",
     "CorruptSnapshotError",

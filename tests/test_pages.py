@@ -391,6 +391,7 @@ async def test_across_groups(virtual_time, capsys):
     page = "across_groups.md"
     names = await run(page, {"__name__": __name__}, only=slice(1))
     classes = [names[name] for name in ("Shop", "Stock", "Account", "Queue")]
+    classes.append(objects.Map)
     placement = trioraft.PlacementConfig(objects=classes, directory=[1, 2, 3])
     async with (
         nodes(1, 2, 3, placement=placement) as (_, network),
@@ -398,7 +399,7 @@ async def test_across_groups(virtual_time, capsys):
     ):
         await run(page, names, seconds=100, only=slice(1, None))
     printed = re.findall(r"print\(.*\)  # (.*)", PAGES[page].read_text())
-    assert len(printed) == 3
+    assert len(printed) == 4
     assert capsys.readouterr().out.splitlines() == printed
     # pytest-trio runs an unmarked test only if it takes a Trio fixture.
     await names["test_an_unpaid_order_expires"](raft_cluster=raft_cluster)

@@ -14,6 +14,7 @@ from ._errors import (
     BusyError as BusyError,
     ChangeRefusedError as ChangeRefusedError,
     CommandFailedError as CommandFailedError,
+    ConditionFailedError as ConditionFailedError,
     ConfigError as ConfigError,
     CorruptLogError as CorruptLogError,
     CorruptSnapshotError as CorruptSnapshotError,

@@ -247,6 +247,26 @@ class TransactionAbortedError(RaftError):
     """
 
 
+class ConditionFailedError(RaftError):
+    """The condition of a step with `Step.or_abort` did not hold, so no step of the transaction took
+    effect. The same steps would fail again: read the key, and decide anew.
+
+    `key` has the version `found`, and not `expected`. A missing key has version 0. `expected` is
+    None if any version of an existing key would have done.
+    """
+
+    def __init__(self, key: str, expected: int | None, found: int) -> None:
+        self.key, self.expected, self.found = key, expected, found
+        state = f"has version {found}" if found else "does not exist"
+        wanted = f"version {expected}" if expected else "it to exist"
+        if found and expected == 0:
+            wanted = "version 0, that of a missing key"
+        super().__init__(
+            f"key {repr_of(key)} {state}, and a step expected {wanted}. Nothing was changed: read"
+            " the key again before a retry"
+        )
+
+
 class NotAllowedError(RaftError):
     """A client lacks the permission for this request, so nothing was done. The message names the
     required permission.

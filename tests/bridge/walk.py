@@ -285,6 +285,9 @@ async def transaction(place, users, visits, store):
     assert results[2:] == (before + 5, 1, 2)
     with pytest.raises(trioraft.ConfigError, match="cannot add"):
         await place.atomically(trioraft.step(users.delete, "moved"), trioraft.step(visits.add, ""))
+    claim = trioraft.step(store.shard("moved").put_if, "moved", 3, 0).or_abort()
+    with pytest.raises(trioraft.ConditionFailedError, match="'moved'"):
+        await place.atomically(trioraft.step(users.delete, "moved").or_abort(), claim)
     assert await users.get("moved") == 1
 
 

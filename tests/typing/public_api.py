@@ -529,3 +529,6 @@ async def use_transactions(
     trioraft.step(visits.add, "5")  # type: ignore[call-overload]  # not an int
     put = trioraft.step(portal.open("prices", BlockingPrices).put, "tea", Decimal(1))
     assert_type(portal.atomically(put, put), tuple[int, int])
+    claim = trioraft.step(prices.put_if, "tea", Decimal(1), 0)
+    assert_type(await cluster.atomically(claim, claim.or_abort()), tuple[int | None, int])
+    assert_type(trioraft.step(prices.delete, "tea", 1).or_abort(), trioraft.Step[bool])

@@ -21,10 +21,12 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, ParamSpec, TypeVar
 
-from .._errors import ConfigError, NotAllowedError, WireError, repr_of
+from .._errors import ConditionFailedError, ConfigError, NotAllowedError, WireError, repr_of
 from .._machine import ApplyContext
 from ..group import ROUND_SECONDS, Postponed, in_thread
 from ..replicated import (
+    Body,
+    Command,
     NotYet,
     SortedDict,
     are_large,
@@ -68,6 +70,9 @@ V = TypeVar("V")
 
 EXPIRED_MAX: Final = 50
 """The maximum number of expired keys that one command removes."""
+
+_ABORT_LEVEL: Final = 5
+"""The feature level of `Step.or_abort`."""
 
 _MISSING: Final[tuple[Any, int, float]] = (None, 0, -math.inf)
 """An item that counts as expired."""
@@ -136,7 +141,8 @@ class Map(WithQuota, Generic[V]):
     @command
     def put_if(self, key: str, value: V, version: int, ttl: float | None = None) -> int | None:
         """Compare and set: store a value only if the key has the given version. Return the new
-        version, or None if the versions did not match.
+        version, or None if the versions did not match. In a transaction, the other steps then still
+        take effect, unless you use `Step.or_abort`.
 
         Args:
             version: the expected version. 0 means that the key must not exist.
@@ -149,7 +155,8 @@ class Map(WithQuota, Generic[V]):
 
     @command
     def delete(self, key: str, version: int | None = None) -> bool:
-        """Delete a key, and return whether it was deleted.
+        """Delete a key, and return whether it was deleted. For a transaction that must abort
+        otherwise, use `Step.or_abort`.
 
         Args:
             version: if given, delete the key only if it has this version.
@@ -198,7 +205,8 @@ class Map(WithQuota, Generic[V]):
     ) -> int | None:
         """Compare and write: if all keys in `expected` have their versions, atomically store and
         delete up to 1,000 keys. Return the map's version after that, or None if a version did not
-        match and nothing was written. `put_many` lists the errors.
+        match and nothing was written. In a transaction, the other steps then still take effect,
+        unless you use `Step.or_abort`. `put_many` lists the errors.
 
         Args:
             expected: up to 1,000 keys with their versions. 0 means that the key must not exist.
@@ -242,6 +250,46 @@ class Map(WithQuota, Generic[V]):
                 _schedule(self, key, expires)
         trim(self, max(1, len(put) + len(delete)))
         return self._version
+
+    # --- the commands behind `Step.or_abort` ------------------------------------------------------
+
+    @of_library(_ABORT_LEVEL, is_operation=False)
+    @checked(key=check_key_size)
+    @command
+    def _trioraft_put_or_abort(
+        self, key: str, value: V, version: int, ttl: float | None = None
+    ) -> int:
+        stored: int | None = Map.put_if.body.function(self, key, value, version, ttl)
+        if stored is None:
+            raise ConditionFailedError(key, version, self._version_of(key))
+        return stored
+
+    @of_library(_ABORT_LEVEL, is_operation=False)
+    @command
+    def _trioraft_delete_or_abort(self, key: str, version: int | None = None) -> bool:
+        if not Map.delete.body.function(self, key, version):
+            raise ConditionFailedError(key, version, self._version_of(key))
+        return True
+
+    @of_library(_ABORT_LEVEL, is_operation=False)
+    @command
+    def _trioraft_write_or_abort(
+        self, expected: dict[str, int], put: dict[str, Any], delete: list[str], ttl: float | None
+    ) -> int:
+        written: int | None = Map._trioraft_write.body.function(self, expected, put, delete, ttl)
+        if written is None:
+            key = next(key for key in expected if self._version_of(key) != expected[key])
+            raise ConditionFailedError(key, expected[key], self._version_of(key))
+        return written
+
+    _trioraft_aborting: ClassVar[dict[Body, Command[..., Any]]] = {
+        put_if.body: _trioraft_put_or_abort,
+        delete.body: _trioraft_delete_or_abort,
+        _trioraft_write.body: _trioraft_write_or_abort,
+    }
+    """By the body that each replaces. They take the same arguments."""
+
+    # --- parts of commands ------------------------------------------------------------------------
 
     def _begin(self) -> None:
         """Advance to the command's timestamp, and remove a batch of expired keys."""

@@ -10,6 +10,7 @@ import trio
 
 from .._errors import (
     CommandFailedError,
+    ConditionFailedError,
     ConfigError,
     EntryTooLargeError,
     QueryFailedError,
@@ -72,7 +73,8 @@ class Transactor:
         4 MiB of results. Calls of an object wait while a transaction has locked it, except
         ``stale`` queries.
 
-        Only an exception aborts a transaction. A result such as the None of `Map.put_if` does not.
+        Only an exception aborts a transaction. A result such as the None of `Map.put_if` does not,
+        unless the step is made with `Step.or_abort`.
 
         A client needs access to all the groups, the ``command`` right, and the ``query`` right if
         a step is a query.
@@ -81,6 +83,7 @@ class Transactor:
 
         - An exception from a body, as in a direct call: a declared error, `CommandFailedError` or
           `QueryFailedError`. If several steps would fail, it is that of the lowest group id.
+        - ConditionFailedError: the condition of a step with `Step.or_abort` did not hold.
         - TransactionAbortedError: a group could not take part, or did not respond within about 10
           seconds. It is safe to retry.
         - BusyError: a group has too many waiting calls, messages or timers. Retry later.
@@ -185,6 +188,9 @@ async def _pack(steps: Sequence[Step[Any]]) -> dict[GroupId, list[_Packed]]:
             await trio.lowlevel.checkpoint()
         calls, method = each._machine._trioraft, each._method
         group, args, kwargs = _group_of(calls), each._args, each._kwargs
+        if method.feature_level > calls.level:  # here, the error names the public method
+            detail = " with or_abort()" if each._aborts else ""
+            await calls.caller.require_level(group, method.feature_level, each._name, detail)
         if isinstance(method, Command):
             call = await calls.caller.pack_command(group, method, args, kwargs)
         else:
@@ -226,8 +232,10 @@ def _open_all(parts: list[list[_Packed]], answers: Sequence[Sequence[bytes]]) ->
 def _open(packed: _Packed, answer: bytes) -> Any:
     machine, method = packed.step._machine, packed.step._method
     body = method.bodies.get(version_of(answer), method.body)
-    group_id = _group_of(machine._trioraft).id
-    return open_answer(answer, machine.declared_errors, packed.step._name, group_id, body)
+    group_id, declared = _group_of(machine._trioraft).id, machine.declared_errors
+    if packed.step._aborts:  # a subclass may declare an error of the same name
+        declared = (ConditionFailedError, *declared)
+    return open_answer(answer, declared, packed.step._name, group_id, body)
 
 
 def _raise(packed: _Packed, answer: bytes) -> NoReturn:

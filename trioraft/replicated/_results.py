@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 from .._errors import (
     BusyError,
     CommandFailedError,
+    ConditionFailedError,
     QuotaExceededError,
     RaftError,
     ResultError,
@@ -93,7 +94,7 @@ _RESULT_HEAD: Final = encode_value([_Kind.RESULT, None]).removesuffix(encode_val
 _ADDRESS: Final = re.compile(r"\b0x[0-9a-fA-F]{6,}")
 """Matches a memory address in a default `repr`, which differs between replicas."""
 
-_UNDECLARED: Final = (QuotaExceededError, BusyError, TransactionAbortedError)
+_UNDECLARED: Final = (QuotaExceededError, BusyError, TransactionAbortedError, ConditionFailedError)
 """The errors that the library returns as results. No class has to declare them."""
 
 _LOCKED: Final = (
@@ -232,8 +233,8 @@ def _open_typed(packed: Any, body: Body) -> Any:
 def encode_error(error: Exception, declared: tuple[type[Exception], ...]) -> bytes | None:
     """Encode an instance of a declared exception class. Return None if it is not declared."""
     kind = next((base for base in type(error).__mro__ if base in declared), None)
-    if type(error) is QuotaExceededError:
-        kind = QuotaExceededError
+    if type(error) is QuotaExceededError or type(error) is ConditionFailedError:
+        kind = type(error)
     if kind is None:
         return None
     attributes = {name: value for name, value in vars(error).items() if _is_plain({name: value})}

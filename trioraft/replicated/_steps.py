@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, Generic, ParamSpec, TypeVar, overload
+from typing import Any, Final, Generic, ParamSpec, TypeVar, cast, overload
 
 from .._errors import ConfigError, repr_of
 from ._methods import Method
@@ -26,7 +26,7 @@ _EXAMPLE: Final = "as in step(account.deposit, 5)"
 class Step(Generic[R_co]):
     """A call for `Cluster.atomically`, made by `step`. It can be used repeatedly."""
 
-    __slots__ = ("_args", "_finish", "_kwargs", "_machine", "_method", "_name")
+    __slots__ = ("_aborts", "_args", "_finish", "_kwargs", "_machine", "_method", "_name")
 
     def __init__(
         self,
@@ -40,9 +40,35 @@ class Step(Generic[R_co]):
         self._finish = finish
         """Converts the method's result at the caller."""
         self._name = method.body.name
+        self._aborts = False
 
     def __repr__(self) -> str:
-        return f"<step {self._name}()>"
+        return f"<step {self._name}(){' or abort' if self._aborts else ''}>"
+
+    def or_abort(self: Step[R | None]) -> Step[R]:
+        """Return this step of `Map.put_if`, `Map.write_if` or `Map.delete` in a form that aborts
+        the transaction with `ConditionFailedError` where it would have returned None or False::
+
+            claim = step(addresses.put_if, address, name, 0).or_abort()
+            await cluster.atomically(claim, step(users.put, name, address))
+
+        The map's group needs feature level 5. Below it, `atomically` raises `VersionError`.
+
+        Raises:
+            TypeError: the step is of another method, or of a subclass's override of one of these.
+        """
+        if self._aborts:
+            return cast("Step[R]", self)
+        # By body, because an override may have other rules, which must not be bypassed.
+        method = getattr(type(self._machine), "_trioraft_aborting", {}).get(self._method.body)
+        if method is None:
+            raise TypeError(
+                f"or_abort() is for Map's own put_if, write_if and delete, not for {self._name}():"
+                " to abort a transaction from another command, raise an exception in it"
+            )
+        made: Step[Any] = Step(self._machine, method, self._args, self._kwargs, self._finish)
+        made._name, made._aborts = self._name, True
+        return made
 
     def _then(self, convert: Callable[[R_co], R]) -> Step[R]:
         """Return the same call with a converted result."""
