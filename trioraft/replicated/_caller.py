@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
@@ -43,7 +43,7 @@ from ._methods import (
 from ._results import Outcome, is_unknown, is_waiting, lock_in, open_answer, version_of
 from ._strict import STRICT_CALL, STRICT_LEVEL, changes_stay, keeps_changes
 from ._waiting import Rounds
-from .exchange import read_after, run_in_line
+from .exchange import Handover, read_after, run_in_line
 from .values import FINISHED_LEVEL, TYPED_LEVEL, pack
 
 if TYPE_CHECKING:
@@ -400,6 +400,12 @@ class ObjectCaller:
                     return await run_in_line(self, group, call)
                 except EntryTooLargeError:  # it fits into an entry only by itself
                     await trio.sleep(_LOCKED_INTERVAL)
+
+    def expecting(self, key: int) -> AbstractContextManager[None]:
+        """Let a member's own replica hold the outcome of a transaction. For a client, the node
+        does that.
+        """
+        return Handover.of(self._calls).expecting(key)
 
     async def end_session(self) -> None:
         """Close this object's session, if it has one."""

@@ -32,7 +32,7 @@ from ._results import (
     is_result,
 )
 from ._waiting import NotYet
-from .exchange import Exchange
+from .exchange import Exchange, Handover
 from .values import TYPED_LEVEL, UNCHANGING, MismatchError, limits_at
 
 if TYPE_CHECKING:
@@ -84,6 +84,8 @@ class Calls:
         """The fields in use; see `_fields`. It is replicated state."""
         self.parking: Parking | None = None
         """The parked queries of this replica. Most groups never have any."""
+        self.handover: Handover | None = None
+        """The outcomes that this replica holds for its callers, once one has waited in line."""
         self.replay: ReplayCheck | None = None
         """Compares a replay with this replica's first run. Built-in types have none."""
         self.clock: Callable[[], float] | None = None

@@ -80,6 +80,11 @@ def own_command(client: str, command: bytes) -> bytes:
     return _CODEC.encode(begin._replace(arguments=arguments))
 
 
+def key_begun_by(command: bytes) -> int | None:
+    """Return the key of the transaction that a valid command begins, if it begins one."""
+    return None if (begin := _begin_in(command)) is None else int(begin.arguments["key"])
+
+
 def is_for_outcome(question: Any) -> bool:
     return isinstance(question, list | tuple) and len(question) == 2 and question[0] == _OUTCOME
 

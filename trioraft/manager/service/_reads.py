@@ -9,10 +9,12 @@ import trio
 
 from ..._errors import BusyError, ConfigError, NotLeaderError, repr_of
 from ..._types import GroupId, Index
-from ...group import AppliedEntry, LocalGroup, RaftGroup, ReadLevel, in_thread, is_large
+from ...group import AppliedEntry, LocalGroup, RaftGroup, ReadLevel, driver_of, in_thread, is_large
 from ...replicated import calls_of, convert_question
+from ...replicated.exchange import Handover
 from .._parts import NodeParts
 from ._arguments import check_index, group_of, object_of
+from ._plans import is_for_outcome
 
 _BEHIND_MAX: Final = 0.25
 """Seconds that a read waits for a lagging replica. The wait is short, because the replica may be
@@ -73,12 +75,20 @@ async def wait(
         raise ConfigError(f"{repr_of(level)} is not a read level")
     check_index(after)
     group = group_of(parts, group_id, incarnation)
-    local = cast(LocalGroup, calls_of(object_of(group)).group)
+    calls = calls_of(object_of(group))
+    local, key = cast(LocalGroup, calls.group), question[1].get("key")
+    handover = Handover.of(calls) if is_for_outcome(question) and type(key) is int else None
+    if handover is not None:
+        handover.expect_client(key, driver_of(group).start_soon)
     try:
         await (_catch_up(parts, group_id, after) if level == "stale" else local.read_barrier())
         attempt = await local.wait_here(await _converted(group, question))
     except BusyError as error:  # to the client, that would mean too many waiters, and is final
         raise NotLeaderError(None, str(error)) from error
+    except trio.Cancelled:
+        if handover is not None:
+            handover.take(key)
+        raise
     if attempt is None:
         text = f"node {parts.node_id} is not following a leader of group {group_id}"
         raise NotLeaderError(None, text)

@@ -31,6 +31,7 @@ from ..._errors import (
 from ..._types import DIRECTORY, GroupKey, NodeId
 from ...group import LONG_BYTES, Postponed, RaftGroup, driver_of, in_thread, is_long
 from ...replicated import Replicated, calls_of, check_call
+from ...replicated.exchange import Handover
 from ...sessions import (
     OWNERS_LEVEL,
     QueryWaiter,
@@ -293,6 +294,9 @@ class NodeService:
                 own = _plans.own_command(caller.name, own)
             if own is not command:
                 payload = payload.removesuffix(command) + own
+            if (begun := _plans.key_begun_by(own)) is not None:
+                # Already now, because the line may run before the client asks for the outcome.
+                Handover.of(calls_of(machine)).expect_client(begun, driver_of(group).start_soon)
         if caller.name is not None and driver_of(group).leader_supports(OWNERS_LEVEL):
             payload = with_owner(caller.name, payload)
         return group, payload

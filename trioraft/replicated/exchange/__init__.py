@@ -12,6 +12,7 @@ Each such entry is idempotent, so it may be repeated, also by a former leader.
 - `_transactions`: two-phase commit, over channels of its own.
 - `_entries`: the log entries and queries of this package.
 - `_callers`: the caller's side of transactions and locks.
+- `_handover`: holds outcomes for the callers at one replica.
 - `_deferred`: calls that are stored now and matched with a method body later.
 - `_commands`: an index of the commands that those calls name.
 - `_summary`: what operators see.
@@ -44,6 +45,7 @@ from ._deferred import (
 )
 from ._entries import answer_query as answer_query, apply_entry as apply_entry
 from ._exchange import Exchange as Exchange, is_queue as is_queue
+from ._handover import Handover as Handover
 from ._letters import (
     DeadLetter as DeadLetter,
     ReturnAddress as ReturnAddress,

@@ -42,14 +42,15 @@ async def transact(
     key, encode = _KEYS.getrandbits(63), CallCodec().encode
     encoded = [[group_id, [*map(encode, steps)]] for group_id, steps in plan]
     begin = Call(f"{PREFIX}begin", 1, {"key": key, "plan": encoded, "is_atomic": is_atomic})
-    try:
-        answer = await caller.submit(group, begin)
-    except ResultError:  # the response was lost, and too large to cache
-        outcome = None
-    else:
-        outcome = open_answer(answer, (), "atomically", group.id)
-    if outcome is None:
-        outcome = await _collect(caller, group, key, "transaction" if is_atomic else "command")
+    with caller.expecting(key):
+        try:
+            answer = await caller.submit(group, begin)
+        except ResultError:  # the response was lost, and too large to cache
+            outcome = None
+        else:
+            outcome = open_answer(answer, (), "atomically", group.id)
+        if outcome is None:
+            outcome = await _collect(caller, group, key, "transaction" if is_atomic else "command")
     is_committed, answers = decode_value(outcome)
     return is_committed, answers
 

@@ -38,8 +38,12 @@ def apply_entry(machine: Replicated, call: Call, at: ApplyContext) -> bytes:
     exchange = machine._trioraft.begin_exchange()
 
     def answer(_: object = None) -> bytes:
-        value = exchange.transactions.outcome(call.arguments["key"]) if apply is _begin else result
-        return encode_result(value, call.name)
+        if apply is not _begin:
+            return encode_result(result, call.name)
+        key = call.arguments["key"]
+        if (outcome := exchange.transactions.outcome(key)) is not None:
+            exchange.transactions.collect(key)  # the caller gets it as this entry's result
+        return encode_result(outcome, call.name)
 
     try:
         with exchange.applying_entry(at):
@@ -311,10 +315,9 @@ def answer_query(machine: Replicated, name: str, arguments: dict[str, Any]) -> b
     lock = exchange and exchange.transactions.locked()
     match name.removeprefix(PREFIX), arguments:
         case "outcome", {"key": int(key)}:
-            outcome = exchange and exchange.transactions.outcome(key)
-            if exchange and outcome is None and exchange.transactions.is_undecided(key):
+            if exchange and exchange.transactions.is_undecided(key):
                 return encode_waiting(Condition((outcome_topic(key),), None, None, None))
-            return encode_result(outcome, name)
+            return encode_result(exchange and exchange.transactions.collect(key), name)
         case "after", {"lock": int(first), "name": str(inner), "arguments": dict(given)}:
             if lock and lock.first == first:
                 return encode_waiting(Condition((UNLOCKED,), None, None, None))

@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Any, Final
 from ..._errors import BusyError, WireError, repr_of
 from ..._machine import ApplyContext
 from ..._types import GroupId, Index
-from ...group import Postponed
+from ...group import LONG_BYTES, Postponed
 from ...wire import decode_value, encode_value
 from .._checking import EXCHANGE_LEVEL, LETTERS_LEVEL
 from .._methods import UPGRADE, Call, CallCodec
@@ -91,6 +91,8 @@ class Exchange:
         self._applying: Index = 0
         self._runs = 0
         """How many more items of the line the current entry may run."""
+        self._result_bytes = 0
+        """The size of their results so far. It only decides which thread runs the others."""
         self.channels, self.timers, self.letters = Channels(), Timers(), DeadLetters()
         self.transactions = Transactions(self, machine)
         self.line: SortedDict[Index, tuple[Any, ...]] = SortedDict()
@@ -280,7 +282,7 @@ class Exchange:
     @contextmanager
     def applying_entry(self, at: ApplyContext, runs: int = _RUNS_MAX) -> Iterator[None]:
         """Wrap an entry of this package, and let the line advance after it."""
-        self._applying, self._runs = at.index, runs
+        self._applying, self._runs, self._result_bytes = at.index, runs, 0
         try:
             yield
             self.advance(at)
@@ -296,9 +298,13 @@ class Exchange:
         """Run items from the front of the line, as long as they can.
 
         Raises:
-            Postponed: a result is large. Resuming finishes its item, and runs the others.
+            Postponed: a result is large, or all are together. Resuming finishes the current item,
+                and runs the others.
         """
         while self._runs:
+            is_long = self._result_bytes > LONG_BYTES and self._machine._trioraft.may_postpone
+            if is_long and self.needs_tick:
+                raise Postponed(partial(self._resume, lambda: None, at))
             self._runs -= 1
             if self.transactions.lock is not None or (first := self.line.first()) is None:
                 return
@@ -317,6 +323,10 @@ class Exchange:
                     self._run_timer(turn, *item)
             except Postponed as postponed:
                 raise Postponed(partial(self._resume, postponed.resume, at)) from None
+
+    def count_result(self, result: bytes) -> None:
+        """Take note of an encoded result of the current entry."""
+        self._result_bytes += len(result)
 
     def _resume(self, finish_item: Any, at: ApplyContext) -> None:
         with self.applying_entry(at, self._runs):
@@ -355,6 +365,7 @@ class Exchange:
         machine = self._machine
 
         def finish(answer: bytes) -> None:
+            self.count_result(answer)
             if (failure := failure_in(answer)) is not None:
                 has_started = is_refusal(answer) and not machine._trioraft.is_strict
                 body = self._body_of(call)

@@ -149,9 +149,18 @@ class Transactions:
         found = self.outcomes.get(key)
         return None if found in _EMPTIED else found
 
+    def collect(self, key: int) -> bytes | None:
+        """Like `outcome`, for the caller of a transaction that is no longer undecided. The result
+        may differ between replicas.
+        """
+        handover = self._machine._trioraft.handover
+        return (handover and handover.take(key)) or self.outcome(key)
+
     def is_undecided(self, key: int) -> bool:
         """Whether a transaction has the lock or is in line."""
-        return self.locked(key) is not None or self._find_in_line(key) is not None
+        if self.locked(key) is not None:
+            return True
+        return key not in self.outcomes and self._find_in_line(key) is not None
 
     def _find_in_line(self, key: int) -> Index | None:
         items = self._exchange.line.items_from()
@@ -415,6 +424,9 @@ class Transactions:
         self, at: ApplyContext, key: int, is_committed: bool, answers: Sequence[Sequence[bytes]]
     ) -> None:
         outcome = encode_value([is_committed, [[*each] for each in answers]])
+        if (handover := self._machine._trioraft.handover) is not None:
+            handover.offer(key, outcome)
+        self._exchange.count_result(outcome)
         self.ended += 1
         self.outcome_bytes += len(outcome) - len(self.outcomes.get(key, b""))
         self.outcomes[key], self.outcome_keys[self.ended] = outcome, key
