@@ -59,6 +59,7 @@ from ..sessions import LoopGuard, QueryWaiter, Session, Waiter, encode_open
 from ..wire import RequestKind, encode_value
 from ._contacts import RelayedLink
 from ._locate import locate
+from ._lock_timeout import ClientLockTimeout, LockProbe
 from ._placed import is_named
 from ._pool import ConnectionPool, Link
 
@@ -155,6 +156,7 @@ class RemoteGroup:
         """The initial offset of Trio's clock. If a mock clock jumps ahead, `time` jumps too."""
         self._calls = 0
         self._has_warned = False
+        self._lock_probe: LockProbe | None = None
 
     def is_of(self, pool: ConnectionPool) -> bool:
         return self._pool is pool
@@ -334,6 +336,18 @@ class RemoteGroup:
         # The node is older than its leader, so it can only forward the query.
         await trio.sleep(_POLL_INTERVAL)
         return bytes(await self.retry(partial(self.read, question, level="linearizable")))
+
+    def lock_timeout(self, *, is_in_line: bool) -> ClientLockTimeout | None:
+        """See `ObjectGroup.lock_timeout`."""
+        if (patience := self._pool.patience) == math.inf:
+            return None
+        self._lock_probe = self._lock_probe or LockProbe(self._pool, self._describe)
+        return ClientLockTimeout(
+            self._lock_probe, self.id, self.name, patience, is_in_line=is_in_line
+        )
+
+    async def _describe(self) -> dict[str, Any]:
+        return dict(await (await self.find()).connection.call("object", self.id))
 
     def time(self) -> float:
         """See `RaftGroup.time`."""

@@ -151,6 +151,9 @@ class LocalGroup:
             )
             logger.warning("group %d: %s", self.id, overdue[method])
 
+    def lock_timeout(self, *, is_in_line: bool) -> None:
+        """Return None: a member waits for a lock as it does for a leader, without a limit."""
+
     async def retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Retry the read `attempt` until it succeeds, however long the group has no leader."""
         return await self._driver.retries.read(attempt)

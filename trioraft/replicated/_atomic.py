@@ -95,8 +95,8 @@ class Transactor:
 
         After these, **all steps have or may have taken effect**:
 
-        - OutcomeUnknownError: the caller lost contact with the coordinating group. The transaction
-          still ends as a whole.
+        - OutcomeUnknownError: the caller lost contact with the coordinating group, or that has
+          stayed locked for a client's `patience`. The transaction still ends as a whole.
         - ResultError, StoredValueError: it was committed, but this program cannot read a result.
 
         *Cancellation:* the transaction may still be committed, as a whole and at most once. The

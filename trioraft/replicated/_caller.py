@@ -43,7 +43,7 @@ from ._methods import (
 from ._results import Outcome, is_unknown, is_waiting, lock_in, open_answer, version_of
 from ._strict import STRICT_CALL, STRICT_LEVEL, changes_stay, keeps_changes
 from ._waiting import Rounds
-from .exchange import Handover, read_after, run_in_line
+from .exchange import Handover, LockTimeout, read_after, run_in_line
 from .values import FINISHED_LEVEL, TYPED_LEVEL, pack
 
 if TYPE_CHECKING:
@@ -84,6 +84,9 @@ class ObjectGroup(Protocol):
         """Run one round of a waiting query on one replica, and return its last encoded outcome.
         Return None if that replica cannot serve it, for example because it has no leader.
         """
+
+    def lock_timeout(self, *, is_in_line: bool) -> LockTimeout | None:
+        """Start the timeout of a call that waits for a lock. None: it waits without a limit."""
 
     async def code_versions(self) -> dict[NodeId, int | None]:
         """Return the newest version that each member's code supports, or None if unknown."""
@@ -384,6 +387,7 @@ class ObjectCaller:
         if self.prior_reads and trio.lowlevel.current_task() not in self.prior_reads:
             for ended in [*self.prior_reads.values()]:
                 await ended.wait()
+        timeout = None
         while True:  # noqa: ASYNC913  # `propose` is a checkpoint
             if self._session is None:
                 self._session = group.begin_session()
@@ -400,6 +404,10 @@ class ObjectCaller:
                     return await run_in_line(self, group, call)
                 except EntryTooLargeError:  # it fits into an entry only by itself
                     await trio.sleep(_LOCKED_INTERVAL)
+                timeout = timeout or group.lock_timeout(is_in_line=True)
+                is_due = timeout is not None and trio.current_time() >= timeout.due
+                if timeout and is_due and (stall := await timeout.check()):
+                    raise stall.not_run()
 
     def expecting(self, key: int) -> AbstractContextManager[None]:
         """Let a member's own replica hold the outcome of a transaction. For a client, the node

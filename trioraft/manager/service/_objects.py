@@ -21,7 +21,8 @@ def describe_object(parts: NodeParts, group_id: GroupId) -> dict[str, Any]:
     """Return what a client needs to know before it can call the object of a group."""
     group = parts.replicas.get(group_id)
     machine = object_of(group)
-    addresses = parts.book.addresses()
+    addresses, exchange = parts.book.addresses(), calls_of(machine).exchange
+    lock = exchange and exchange.transactions.locked()
     return {
         "incarnation": group.key.incarnation,
         "class": type(machine).__name__,
@@ -33,6 +34,8 @@ def describe_object(parts: NodeParts, group_id: GroupId) -> dict[str, Any]:
         "members": {node_id: addresses.get(node_id, "") for node_id in driver_of(group).members()},
         "entry_bytes_max": group.config.entry_bytes_max,
         "has_barrier": True,
+        "lock": lock
+        and {"key": lock.key, "coordinator": lock.coordinator, "awaited": lock.awaited},
     }
 
 

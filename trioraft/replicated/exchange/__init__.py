@@ -28,7 +28,13 @@ from .._checking import (
     check_exchange as check_exchange,
     check_takes_part as check_takes_part,
 )
-from ._callers import read_after as read_after, run_in_line as run_in_line, transact as transact
+from ._callers import (
+    LockTimeout as LockTimeout,
+    Stall as Stall,
+    read_after as read_after,
+    run_in_line as run_in_line,
+    transact as transact,
+)
 from ._channels import (
     LIBRARY as LIBRARY,
     USER as USER,

@@ -142,7 +142,8 @@ class Transactions:
 
     def locked(self, key: int | None = None) -> Lock | None:
         """Return the lock, if there is one and it has the given key."""
-        return None if self.lock is None or key not in (None, self.lock[0]) else Lock(*self.lock)
+        lock = self.lock  # read once, because the event loop may ask while a thread applies
+        return None if lock is None or key not in (None, lock[0]) else Lock(*lock)
 
     def outcome(self, key: int) -> bytes | None:
         """Return the outcome of a transaction, if it has ended and its results are kept."""
