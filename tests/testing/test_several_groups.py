@@ -208,6 +208,7 @@ async def test_planted_bugs_are_found(
                 nursery.start_soon(keep_calling, ada.add, 0)
                 nursery.start_soon(keep_calling, bob.get)
                 await cluster.atomically(step(ada.add, 5), step(bob.add, -5))
+                await bob.get()  # certainly begins after the transaction has returned
                 has_ended.set()
             await cluster.fast_forward(1)
 
