@@ -17,6 +17,7 @@ from tests.tools.lifecycle.in_process import run_command, separate_outputs
 from trioraft import command, query, step
 from trioraft.cli import _connect
 from trioraft.group import _divergence, driver_of
+from trioraft.group._pending import transaction_id
 from trioraft.manager._draining import DRAIN_TIMEOUT
 from trioraft.objects import Map
 from trioraft.replicated import calls_of
@@ -224,6 +225,15 @@ async def test_data_commands_wait_and_a_watch_outlasts_its_timeout(commits, cli,
         await cli(world, "put", "--group", group, "own", 1)
         [ran] = await results([watch])
         assert ran.out.split()[1::3] == ["step"] * commits + ["own"]
+
+
+@pytest.mark.parametrize("words", ["get a", "scan", "put a 1", "delete a"])
+async def test_a_data_command_that_times_out_names_the_transaction(virtual_time, cli, words):
+    async with pair(Map) as (world, _), prepared(world, True, put):
+        for group in 1, 2:
+            ran = await cli(world, *words.split(), "--group", group, "--timeout", 1)
+            assert ran.code != 0
+            assert transaction_id(lock_of(world.replica(1)).key) in ran.err
 
 
 # --- a dead coordinator ---------------------------------------------------------------------------
