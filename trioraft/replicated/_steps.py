@@ -63,7 +63,7 @@ class Step(Generic[R_co]):
         method = getattr(type(self._machine), "_trioraft_aborting", {}).get(self._method.body)
         if method is None:
             raise TypeError(
-                f"or_abort() is for Map's own put_if, write_if and delete, not for {self._name}():"
+                f"or_abort() is for the conditional writes of Map itself, not for {self._name}():"
                 " to abort a transaction from another command, raise an exception in it"
             )
         made: Step[Any] = Step(self._machine, method, self._args, self._kwargs, self._finish)
