@@ -9,8 +9,6 @@ import pytest
 import trio
 
 from trioraft import Replicated, command
-from trioraft.group import driver_of
-from trioraft.manager.courier._replica import Replica
 from trioraft.objects import Queue
 from trioraft.replicated import calls_of
 from trioraft.replicated.exchange import Exchange, _exchange
@@ -76,12 +74,12 @@ QUEUE = {"front": Desk, "jobs": Small}
 
 
 async def retry_all(cluster: RaftCluster[Any]) -> None:
-    group = calls_of(cluster.on(1)).group
-    ids = [id for id, _ in calls_of(cluster.on(1)).exchange.letters.oldest()]
-    assert await Replica(driver_of(group)).propose("retry", ids=ids) == ids
+    outcomes = await cluster.client.retry_dead_letters("front", "all")
+    assert [*outcomes.values()] == ["retried"] * 3
     await cluster.delivered()
 
 
+@pytest.mark.filterwarnings("ignore:retrying dead letter")
 @pytest.mark.parametrize("kind", [Desk, StrictDesk])
 async def test_retried_dead_letters_are_not_duplicates(kind: type[Desk]) -> None:
     async with raft_cluster({"front": kind, "back": kind}) as cluster:
@@ -93,7 +91,6 @@ async def test_retried_dead_letters_are_not_duplicates(kind: type[Desk]) -> None
         for desk in cluster.objects:
             await desk.open()
         await cluster.restart()
-        await cluster.settle()
         await retry_all(cluster)
         assert sorted(cluster.on(2, "front").done) == ["handler", "timer"]
         assert cluster.on(2, "back").done == ["message"]
