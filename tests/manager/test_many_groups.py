@@ -285,6 +285,7 @@ async def test_many_groups_are_opened_in_few_passes_of_the_event_loop(
             await cluster.start(1)
             before = loop.tasks_of_groups
             read.clear()
+            await (await node.up.add_group(1, members={1})).read_barrier()  # opens the log file
             passes = await open_all(node.up, in_order=in_order)
             assert count / Openings.AT_ONCE <= passes < count / 4
             await eventually(
@@ -292,24 +293,27 @@ async def test_many_groups_are_opened_in_few_passes_of_the_event_loop(
                     driver_of(group).progress()[2] == 2 for group in node.up.groups.values()
                 )
             )
-            # Each group has read one entry back, but only the first groups had to wait for the
-            # file.
+            # Each group has read one entry back, but only the first one had to wait for the file.
             assert node.up.counters.entries_loaded == count
-            assert loop.tasks_of_groups - before < count / 2
+            assert loop.tasks_of_groups - before <= 2
             assert read == dict.fromkeys(range(1, count + 1), 1)
             trio.lowlevel.remove_instrument(loop)
 
 
 async def test_idle_groups_have_no_tasks(virtual_time: None) -> None:
-    async with running_cluster(groups=100) as cluster:
-        with trio.fail_after(600):
-            await wait_for_all_leaders(cluster)
-            for group_id in cluster.group_ids:
-                node = await cluster.leader(group_id)
-                await propose_until_done(lambda n=node, g=group_id: n.group(g).propose("x"))  # type: ignore[misc]  # bound now
-                await node.group(group_id).snapshot()  # uses a thread, and so a task
-            await trio.sleep(3 * KEPT_SECONDS)
-            assert trio.lowlevel.current_statistics().tasks_living < 120  # for 300 replicas
+    async def count(groups: int) -> int:
+        async with running_cluster(groups=groups) as cluster:
+            with trio.fail_after(600):
+                await wait_for_all_leaders(cluster)
+                for group_id in cluster.group_ids:
+                    node = await cluster.leader(group_id)
+                    await propose_until_done(lambda n=node, g=group_id: n.group(g).propose("x"))  # type: ignore[misc]  # bound now
+                    await node.group(group_id).snapshot()  # uses a thread, and so a task
+                await trio.sleep(3 * KEPT_SECONDS)
+                return trio.lowlevel.current_statistics().tasks_living
+        raise AssertionError
+
+    assert await count(100) == await count(1) < 130
 
 
 @pytest.mark.slow
