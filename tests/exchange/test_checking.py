@@ -18,7 +18,7 @@ from trioraft import (
     migration,
 )
 from trioraft.objects import Lock, Map, Queue, ReplicatedDatabase
-from trioraft.replicated import UPGRADE, Call, check_call, uses_exchange
+from trioraft.replicated import UPGRADE, Call, check_call
 from trioraft.replicated._bytecode import exchange_users
 from trioraft.replicated.exchange import EXCHANGE_LEVEL, _entries
 
@@ -174,9 +174,7 @@ class Uses(Replicated):
 def test_the_scan_finds_the_bodies_that_use_timers_or_messages():
     found = {each.__name__ for each in exchange_users(Uses)}
     assert found == {"direct", "variable", "method", "function", "decorated", "migrate"}
-    assert [uses_exchange(kind) for kind in (Uses, Map, Lock, Queue, object)] == [True] + [
-        False
-    ] * 4
+    assert not any(map(exchange_users, (Map, Lock, Queue, object)))
     assert Uses()._trioraft_upgrade_level(2) == EXCHANGE_LEVEL
 
 

@@ -5,18 +5,19 @@ from contextlib import suppress
 import pytest
 import trio
 
-from tests.manager.cluster import running_cluster, slow
+from tests.manager.cluster import eventually, running_cluster, slow
 from trioraft import PlacementConfig, RaftError, step
-from trioraft.manager import _draining
+from trioraft.group import driver_of
+from trioraft.manager import DIRECTORY, _draining
 from trioraft.objects import Counter
 
-from .test_resumption import Alarm, restart_all
+from .test_resumption import Alarm, become_idle, restart_all
 
 PLACEMENT = PlacementConfig(objects=[Alarm, Counter], directory=[1, 2, 3])
 
 
-def placed():
-    return running_cluster(groups=0, lazy=True, placement=lambda _: PLACEMENT)
+def placed(nodes=3):
+    return running_cluster(nodes=nodes, groups=0, lazy=True, placement=lambda _: PLACEMENT)
 
 
 async def survives_deletion_of_the_coordinator(is_member):
@@ -80,10 +81,38 @@ async def test_deletion_waits_briefly_for_messages(virtual_time, outage):
         assert [group.name for group in await manager.list_groups()] == ["target"]
 
 
+async def test_deletion_through_a_replica_that_lacks_the_first_message(virtual_time):
+    async with placed(nodes=4) as cluster:
+        manager = cluster.nodes[1].up
+        await eventually(lambda: all(DIRECTORY in node.up.groups for node in cluster.running()))
+        sender = await manager.create_group("sender", Alarm)
+        target = await manager.create_group("target", Alarm, replicas=1)
+        (away,) = {*target.nodes} - {*sender.nodes}
+        await manager.open("sender", Alarm).ring()
+        await trio.sleep(1)
+        leader = await cluster.leader(sender.id)
+        late = cluster.nodes[min({*sender.nodes} - {leader.node_id})]
+        driver_of(late.group(sender.id)).close()  # it receives nothing from here on
+        await cluster.crash(away)
+        await leader.up.open("sender", Alarm).post("target")
+
+        async def come_back():
+            await trio.sleep(5)
+            await cluster.start(away)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(come_back)
+            await late.up.delete_group("sender")
+        await cluster.leader(target.id)
+        await trio.sleep(1)
+        assert cluster.nodes[away].group(target.id).machine.rung == 1
+
+
 async def test_a_plain_group_is_deleted_without_being_opened(virtual_time):
     async with placed() as cluster:
         await cluster.nodes[1].up.create_group("plain", Counter)
         await trio.sleep(2)
+        await become_idle()
         await restart_all(cluster)
         await cluster.nodes[1].up.delete_group("plain")
         await trio.sleep(2)

@@ -176,6 +176,10 @@ class Host(Protocol):
     def due_at_heartbeat(self) -> set[GroupId]:
         """Groups add themselves to get a `tell_commits` call before the next node heartbeat."""
 
+    @property
+    def written(self) -> set[GroupId]:
+        """Groups add themselves when they write to their log, so that the node finds idle ones."""
+
     def send(self, key: GroupKey, messages: Sequence[Message]) -> None:
         """Send messages, in order."""
 

@@ -80,7 +80,7 @@ from .snapshots._sending import SnapshotSender
 from .snapshots._taking import SnapshotTaker
 
 if TYPE_CHECKING:
-    from ..storage import GroupRecord, LogStorage, SnapshotReader, WriteListener
+    from ..storage import GroupRecord, LogStorage, SnapshotReader
 
 COMMIT_REQUEST_LEVEL: Final = 3
 """The feature level from which a node understands `CommitRequest`."""
@@ -132,7 +132,6 @@ class Driver:
         *,
         config: GroupConfig,
         host: Host,
-        listener_for: Callable[[Driver], WriteListener] | None = None,
     ) -> None:
         key = record.key
         self.key: Final = key
@@ -205,7 +204,7 @@ class Driver:
         calls = getattr(machine, "_trioraft", None)  # only a replicated object has it
         if calls is not None and host.replay is not None and replays_user_code(machine):
             self._replay = calls.replay = ReplayCheck(host.replay, self, durable)
-        log.attach(self if listener_for is None else listener_for(self))
+        log.attach(self)
 
     def _make_requests(self, shared: Shared) -> Requests:
         make = Requests if shared.host.tracing is None else shared.host.tracing.requests
@@ -794,6 +793,7 @@ class Driver:
             if not entry.record:
                 seal(self.key, entry)
         self.log.write(sequence, hard_state, entries, install, me)
+        self.host.written.add(self.id)
 
     def compact(self, compaction: Compaction) -> None:
         self.log.compact(compaction)

@@ -41,9 +41,9 @@ async def drain_named(
         group = await find(name)
         hosting, me = parts.hosting, parts.node_id
         is_usable = hosting.key_of(group.id) and hosting.failure_of(group.id) is None
-        if is_usable and me in hosting.members_of(group.id):
-            await drain(parts, group.id)
+        if is_usable and me in hosting.members_of(group.id) and await drain(parts, group.id):
             return
+        # A replica that lags may lack the group's first message or transaction.
         for node_id in sorted({*group.nodes} - {me}):
             with suppress(RaftError):
                 if await relay.call(None, node_id, "drain", [group.id], None):
@@ -54,18 +54,14 @@ async def drain(parts: NodeParts, group_id: GroupId) -> bool:
     """Wait up to `DRAIN_TIMEOUT` until a group has no lock and no undelivered message.
 
     Returns:
-        False at once if the local replica shows no sign of an exchange, or has stopped.
+        False at once if the local replica's log has no exchange, or the replica has stopped.
     """
-    hosting = parts.hosting
-    may_have_work = hosting.resumption.may_have_work(group_id)
-    if not may_have_work and group_id not in hosting.running:
+    if not parts.hosting.resumption.may_have_work(group_id):
         return False
     group = parts.replicas.get(group_id)
     if not isinstance(group.machine, Replicated):
         return False
     calls, replica, pause = calls_of(group.machine), Replica(driver_of(group)), _PAUSE_MIN
-    if not may_have_work and calls.exchange is None:
-        return False
     with trio.move_on_after(DRAIN_TIMEOUT):
         while True:
             try:

@@ -2,7 +2,7 @@
 
 Starting a node creates no per-group task or state machine. A group on disk is only an entry in the
 storage's metadata index until a message, a caller or `add_group` needs it. Only then does
-`machine_factory` create its state machine. `_resumption` opens those with timers or messages.
+`machine_factory` create its state machine. `_resumption` opens those that may have timers.
 
 - `Hosting` opens, starts, finds and stops groups.
 - `Openings` and `PendingHeartbeatLines` spread the work over several event loop passes when
@@ -58,7 +58,9 @@ class Hosting:
         self._payload_bytes_max = given.transport.payload_bytes_max
         self._allowed_before = records.find(given.node_id).entry_bytes_max
         self._machine_factory = given.machine_factory
-        self._classes = classes_of(given.placement)
+        self.classes: Final = classes_of(given.placement)
+        """The classes of named groups, by name."""
+        self._previewed: dict[GroupId, StateMachine] = {}
         self.config: Final = given.group_config
         """The default group configuration."""
         self.running: Final[dict[GroupId, Driver]] = {}
@@ -69,7 +71,7 @@ class Hosting:
         self.reserved: Final[Counter[GroupId]] = Counter()
         """Groups that are currently being opened or removed. Messages must not start them."""
         self.openings: Final = Openings(ring)
-        self.resumption: Final = Resumption(given, self, self._classes.values())
+        self.resumption: Final = Resumption(given, self)
         self._scopes = set[trio.CancelScope]()
         self.final_snapshots: Final = FinalSnapshots(given)
         self._unusable: dict[GroupId, Exception] = {}
@@ -327,7 +329,14 @@ class Hosting:
         except RaftError as error:
             group.inbox.storage_failed(error)
 
+    def preview_machine(self, group_id: GroupId) -> StateMachine:
+        """Create a closed group's state machine, and keep it for the next `make_machine`."""
+        machine = self._previewed[group_id] = self.make_machine(group_id)
+        return machine
+
     def make_machine(self, group_id: GroupId) -> StateMachine:
+        if group_id in self._previewed:
+            return self._previewed.pop(group_id)
         if name := self.class_of(group_id):
             machine = self.find_class(group_id, name)()
             check_machine(group_id, machine)
@@ -347,13 +356,13 @@ class Hosting:
         Raises:
             ConfigError: the class is not registered on this node.
         """
-        if name not in self._classes:
+        if name not in self.classes:
             raise ConfigError(
                 f"group {group_id} is of class {name}, which this node does not have: add it to"
                 " `objects` (in the configuration file, --objects or PlacementConfig) and restart"
                 " the node"
             )
-        return self._classes[name]
+        return self.classes[name]
 
     def _report(self, group_id: GroupId, error: Exception) -> None:
         """Record and report that a group cannot be opened.
@@ -399,15 +408,7 @@ class Hosting:
         if self._host is None or self._nursery is None or self.is_stopping or found.record is None:
             raise GroupStoppedError(found.group_id)
         log = self._storage.get_log_storage(found.group_id)
-        driver = Driver(
-            found.record,
-            found.durable,
-            machine,
-            log,
-            config=config,
-            host=self._host,
-            listener_for=self.resumption.listener_for,
-        )
+        driver = Driver(found.record, found.durable, machine, log, config=config, host=self._host)
         handle = RaftGroup(driver, self._guard)
         join_group(machine, LocalGroup(handle, driver, self._guard))
         self._versions.add(type(machine))
@@ -416,6 +417,8 @@ class Hosting:
         self.opened[driver.id] = self.running[driver.id] = driver
         self.handles[driver.id] = handle
         self._rejected.pop(driver.id, None)
+        self._previewed.pop(driver.id, None)
+        self.resumption.opened(driver.id)
         self.startup.opened(driver)
         self.checker.attach(driver)
         self.final_snapshots.add(driver)
@@ -430,7 +433,8 @@ class Hosting:
         if group_id not in self.opened:
             self._rejected.pop(group_id, None)
             self.startup.removed(group_id)
-            self.resumption.forget(group_id)
+            self._previewed.pop(group_id, None)
+            self.resumption.forget(group, group_id)
             self.final_snapshots.remove(group_id)
 
 

@@ -79,6 +79,7 @@ class Node:
         promise: LeasePromise,
         monitor: HealthMonitor,
         due_at_heartbeat: set[GroupId],
+        written: set[GroupId],
         versions: CodeVersions,
         exchange_changed: Callable[[GroupId], None],
         delivery_errors: Callable[[GroupId], Mapping[str, DeliveryError]],
@@ -122,6 +123,7 @@ class Node:
         self.set_deadline = deadlines.set
         self.watch = peers.watch
         self.due_at_heartbeat: Final = due_at_heartbeat
+        self.written: Final = written
         self.set_address = book.set
         self.loop_blocked = watch.blocked_by
         self.doubt = monitor.doubt

@@ -142,6 +142,7 @@ class NodeRuntime:
             promise=self._promise,
             monitor=self._monitor,
             due_at_heartbeat=due_at_heartbeat,
+            written=self._hosting.resumption.written,
             versions=versions,
             exchange_changed=self._couriers.notice,
             delivery_errors=self._couriers.channels,

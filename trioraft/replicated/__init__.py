@@ -61,7 +61,6 @@ Modules:
 from ._atomic import Transactor as Transactor
 from ._body import Body as Body
 from ._by_name import call_by_name as call_by_name
-from ._bytecode import uses_exchange as uses_exchange
 from ._calls import Calls as Calls
 from ._checking import (
     check_call as check_call,

@@ -1,4 +1,8 @@
-"""Reads the bytecode of a class, to learn what its methods may do without running them."""
+"""Reads the bytecode of a class, to learn what its methods may do without running them.
+
+A scan can miss what code does indirectly, so no guarantee may depend on it. It serves to report a
+mistake or a missing feature level early, and to list the attributes of the library's own classes.
+"""
 
 from __future__ import annotations
 
@@ -65,11 +69,6 @@ def assigned_in(functions: Iterable[FunctionType]) -> set[str]:
 
 
 # --- timers and messages --------------------------------------------------------------------------
-
-
-def uses_exchange(kind: type) -> bool:
-    """Whether a class of state machines is known to use timers or messages."""
-    return bool(exchange_users(kind))
 
 
 def exchange_users(kind: Any) -> frozenset[FunctionType]:

@@ -34,8 +34,8 @@ The modules, in reading order:
 4. `_group_log`: one group's view of the log. `_group_files`, `_folder`, `_segment_files`,
    `_snapshot_files`: the files in a group's directory.
 5. `_cleaner`: reclaims space. `_node_directory`, `_base_dir`: the lock and ``node.toml``.
-   `_resume_markers`: the groups that a node opens when it starts. `_replay_file`: which commands
-   raised.
+   `_idle_file`, `_resume_markers`: which groups a node opens when it starts. `_replay_file`: which
+   commands raised.
 6. `_disk`, `_disk_thread`, `_disk_wrappers`: all file operations.
 7. `_file_storage`, `_memory`: the other two storages, and the simulated disk.
 8. `_legacy`: migration from an earlier format. `offline`: inspection and forced recovery.
@@ -70,6 +70,7 @@ from ._disk import (
     RealDisk as RealDisk,
 )
 from ._file_storage import FileStorage as FileStorage
+from ._idle_file import is_idle as is_idle
 from ._memory import (
     DiskCall as DiskCall,
     MemoryStorage as MemoryStorage,

@@ -466,11 +466,10 @@ class MultiRaftStorage(ABC):
 
     @property
     def resume_markers(self) -> Collection[GroupId] | None:
-        """The groups that the node opens when it starts, so that their timers and messages
-        continue. None if the storage does not keep them.
+        """The groups that are known to use timers, messages or transactions. A starting node opens
+        them first. None if the storage does not keep them.
 
-        Overriding this and `write_resume_markers` is optional. Without them, only named groups
-        whose class sets timers or sends messages are opened.
+        Overriding this and `write_resume_markers` is optional.
         """
         return None
 
@@ -484,6 +483,25 @@ class MultiRaftStorage(ABC):
         *Cancellation:* any of the changes may have been made.
         """
         await trio.lowlevel.checkpoint()
+
+    @property
+    def idle_log_ends(self) -> Mapping[GroupKey, EntryId] | None:
+        """For each group, the latest entry that was passed to `note_idle_log_ends`, as of `open`.
+        A starting node leaves a group closed if its log ends there. None if the storage does not
+        keep them.
+
+        Overriding this and `note_idle_log_ends` is optional. Without them, each start opens all
+        replicated objects, because any of them may have timers or messages to continue.
+        """
+        return None
+
+    def note_idle_log_ends(self, ends: Mapping[GroupKey, EntryId]) -> None:  # noqa: B027  # overriding is optional
+        """Store that each group's log, up to the given entry, has no timer, message or transaction.
+
+        Make this durable in the background, and in `aclose` at the latest: the last call may come
+        after `serve` was cancelled. It is safe to lose any of the ends, so this never raises. Those
+        of removed groups may be dropped.
+        """
 
     @abstractmethod
     def next_sequence(self) -> int:

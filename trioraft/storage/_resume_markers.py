@@ -1,4 +1,4 @@
-"""The markers of the groups that a node opens when it starts.
+"""The markers of the groups that a node opens first when it starts.
 
 A marker is an empty file whose name is the group's id. It has no content that could be torn, and
 any number of markers share one sync of their directory.

@@ -44,6 +44,7 @@ from ._disk_wrappers import BoundedDisk, Shutdown
 from ._group_files import GroupDirectories, group_of_directory
 from ._group_log import GroupLog, LogReader
 from ._group_metadata import GroupMetadata, Tombstone
+from ._idle_file import IDLE_FILE_NAME, IdleFile
 from ._legacy import RELEASE, find_legacy, finish_migration, migrate
 from ._log_file import IDENTITY_BYTES, LOG_DIRECTORY, LogEnd, LogFile, RecordLogEnd
 from ._metadata_index import MetadataIndex
@@ -333,6 +334,7 @@ class DirectoryStorage(MultiRaftStorage):
         """
         self._node_directory = NodeDirectory(self._disk, self.config.base_dir)
         self._resume_markers: set[GroupId] = set()
+        self._idle_file = IdleFile(self.config.base_dir, lambda: self.recovered)
         self.replay_file: ReplayFile  # set by `_take`
         self._sequence = 0
         self._shared_state: SharedLogState | None = None
@@ -406,6 +408,9 @@ class DirectoryStorage(MultiRaftStorage):
             raise StorageError("foreign", posixpath.join(base_dir, data[0]), text)
         has_markers = RESUME_DIRECTORY in names
         self._resume_markers = await read_markers(self._disk, base_dir) if has_markers else set()
+        self._idle_file = IdleFile(base_dir, lambda: self.recovered)
+        if IDLE_FILE_NAME in names:
+            await self._idle_file.read(self._disk)
         self.replay_file = ReplayFile(
             base_dir,
             await read_records(self._disk, base_dir) if REPLAY_FILE_NAME in names else {},
@@ -461,6 +466,7 @@ class DirectoryStorage(MultiRaftStorage):
                     log.start(self._nursery)
                 disk = self._bounded_disk
                 await disk.bound(partial(self.replay_file.begin, disk, self._start_replay_file))
+                self._nursery.start_soon(disk.bound, partial(self._idle_file.serve, disk))
                 task_status.started()
                 await shared.shutdown.wait()
         finally:
@@ -514,6 +520,7 @@ class DirectoryStorage(MultiRaftStorage):
                             nursery.start_soon(log.settle, ends)
                 await self._node_directory.record_log_ends(ends, self._writer)
                 await self.replay_file.flush(self._disk.abandoning(), sync=True)
+                await self._idle_file.flush(self._disk.abandoning())
         except OSError:
             pass  # the previously recorded ends remain valid
 
@@ -546,6 +553,13 @@ class DirectoryStorage(MultiRaftStorage):
         await write_markers(self._disk, self.config.base_dir, changes)
         self._resume_markers.difference_update(changes)
         self._resume_markers.update(each for each, is_marked in changes.items() if is_marked)
+
+    @property
+    def idle_log_ends(self) -> Mapping[GroupKey, EntryId]:
+        return self._idle_file.ends
+
+    def note_idle_log_ends(self, ends: Mapping[GroupKey, EntryId]) -> None:
+        self._idle_file.note(ends)
 
     # -- writes ------------------------------------------------------------------------------------
 

@@ -1,5 +1,6 @@
 """One node with a group that sets a timer, and one that does not.
 
+reminder.py BASE create  uses the first group without a timer
 reminder.py BASE set     sets the timer
 reminder.py BASE count   uses only the other group, as a release without timers can
 reminder.py BASE wait    waits for the timer without opening its group
@@ -38,12 +39,15 @@ async def main(base: str, action: str) -> None:
     ) as manager:
         if action == "set":
             await (await manager.add_group(1, members={1})).machine.set()
+        elif action == "create":
+            await (await manager.add_group(1, members={1})).machine.remind()
         elif action == "count":
             await (await manager.add_group(2, members={1})).machine.add(1)
         else:
             while 1 not in manager.groups or not manager.groups[1].machine.is_due:
                 await trio.sleep(0.02)
-        print(json.dumps([*manager.groups]))
+            await trio.sleep(0.3)  # for the node to open any other group
+        print(json.dumps(sorted(manager.groups)))
 
 
 trio.run(main, *sys.argv[1:])

@@ -17,7 +17,7 @@ from typing import Final
 import attrs
 import trio
 
-from ..._types import GroupId, GroupKey, Index, Member, NodeId
+from ..._types import EntryId, GroupId, GroupKey, Index, Member, NodeId
 from ...core import Configuration
 from ...manager import DIRECTORY
 from ...storage import (
@@ -117,6 +117,8 @@ async def make_cluster(
     configurations, directory = _place(contents, keys, sorted(targets), members or {})
     node_ids = {path: node_id for node_id, path in targets.items()}
 
+    filled, idle = list[str](), dict[GroupKey, EntryId]()
+
     async def create(
         storage: DirectoryStorage, me: NodeId, copy: GroupCopy, parts: AsyncIterator[BackupPart]
     ) -> None:
@@ -124,8 +126,8 @@ async def make_cluster(
         configuration = configurations[group_id]
         record = GroupRecord(keys[group_id], Member(me), configuration, class_name=copy.class_name)
         await fill_group(storage, record, copy, parts, floor)
-
-    filled = list[str]()
+        if not copy.has_exchange and copy.snapshot == copy.last:
+            idle[record.key] = storage.recovered[group_id].durable.outline.last
 
     async def fill(base_dir: str) -> None:
         filled.append(base_dir)
@@ -140,7 +142,6 @@ async def make_cluster(
                 await create(storage, me, copy, parts)
 
         async with at_work(storage, me, new_id):
-            # Pending timers, messages and transactions must continue without a call.
             if resumed := mine & {c.key.group_id for c in contents.copies if c.has_exchange}:
                 await storage.write_resume_markers(dict.fromkeys(sorted(resumed), True))
             for file in contents.files:
@@ -151,6 +152,8 @@ async def make_cluster(
                 copy = attrs.evolve(old, snapshot=old.last, snapshot_bytes=len(directory))
                 async with aclosing(_parts_of(copy, directory)) as parts:
                     await create(storage, me, copy, parts)
+            storage.note_idle_log_ends(idle)
+            idle.clear()
 
     digests = ",".join(file.digest for file in contents.files)
     chosen = ",".join(map(str, keys)) if groups else "all"

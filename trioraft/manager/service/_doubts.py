@@ -89,11 +89,9 @@ async def pending_groups(parts: NodeParts, after: GroupId = -1) -> list[dict[str
     _check((after, int))
     hosting, rows = parts.hosting, list[dict[str, Any]]()
     for group_id in sorted(each for each in hosting.on_disk() if each > after):
-        driver = hosting.running.get(group_id)
-        has_exchange = driver is not None and driver.machine._trioraft_has_exchange()
-        if has_exchange or hosting.resumption.may_have_work(group_id):
+        if hosting.resumption.may_have_work(group_id):
             await trio.lowlevel.checkpoint()
-            if (row := await _pending_row(driver)) is not None:
+            if (row := await _pending_row(hosting.running.get(group_id))) is not None:
                 rows.append({"group": group_id, "name": parts.directory.name_of(group_id), **row})
             if len(rows) == _GROUPS_MAX:
                 break

@@ -42,6 +42,7 @@ from ...wire import (
 from .._contract import GroupRecord, MultiRaftStorage, RecoveredGroup
 from .._disk import Disk
 from .._folder import Folder
+from .._idle_file import is_idle
 from .._node_directory import UNFINISHED
 from .._wal import DirectoryStorage
 from ._copies import (
@@ -157,6 +158,11 @@ class Renewal:
         marked = [each for each, source in sources.items() if each in (source.resume_markers or ())]
         if marked:
             await self.storage.write_resume_markers(dict.fromkeys(marked, True))
+        idle = {
+            each
+            for each, source in sources.items()
+            if each in source.recovered and is_idle(source.recovered[each], source.idle_log_ends)
+        }
         waiting = sorted(sources.items(), key=lambda each: each[0], reverse=True)
         while waiting:
             folder = self._folder()
@@ -181,6 +187,10 @@ class Renewal:
                 await file.discard()  # noqa: ASYNC102  # `discard` also works when cancelled
             await self._apply(folder)
             await clear_unfinished(self.disk, self.storage.config.base_dir)
+        found = self.storage.recovered
+        self.storage.note_idle_log_ends(
+            {self.renewed[each]: found[each].durable.outline.last for each in sorted(idle)}
+        )
 
     def _folder(self) -> Folder:
         return Folder(self.disk, posixpath.join(self.storage.config.base_dir, UNFINISHED))

@@ -201,6 +201,18 @@ class GroupTests(StorageSuiteBase):
 
     # -- peers -------------------------------------------------------------------------------------
 
+    async def test_idle_log_ends_survive_a_clean_stop_if_they_are_kept(self) -> None:
+        storage, end = await self.make_storage(), EntryId(term=2, index=7)
+        async with serving(storage):
+            await storage.create_group(record(ONE))
+            await storage.create_group(record(TWO))
+            is_kept = storage.idle_log_ends is not None
+            storage.note_idle_log_ends({ONE: EntryId(term=1, index=3)})
+            storage.note_idle_log_ends({ONE: end})
+        async with serving(storage):
+            ends = storage.idle_log_ends
+            same(ends and dict(ends), {ONE: end} if is_kept else None, "idle_log_ends")
+
     async def test_peers_are_remembered(self) -> None:
         peers = [
             PeerRecord(2, "ab" * 16, "10.0.0.2:5001", 7),
