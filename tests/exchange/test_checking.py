@@ -17,9 +17,10 @@ from trioraft import (
     command,
     migration,
 )
-from trioraft.objects import Lock, Map, Queue, ReplicatedDatabase
+from trioraft.objects import Counter, Election, Lock, Map, Queue, ReplicatedDatabase, Set
 from trioraft.replicated import UPGRADE, Call, check_call
 from trioraft.replicated._bytecode import exchange_users
+from trioraft.replicated._state import library_attributes, read_attributes
 from trioraft.replicated.exchange import EXCHANGE_LEVEL, _entries
 
 from .kit import Account, Group, encode
@@ -169,6 +170,11 @@ class Uses(Replicated):
     @command
     def generator(self, source):
         return source.send(self.context.index)
+
+
+@pytest.mark.parametrize("kind", [Counter, Election, Lock, Map, Queue, Set])
+def test_the_scan_finds_exactly_the_attributes_of_a_built_in_type(kind):
+    assert library_attributes(kind) == read_attributes(kind()).keys()
 
 
 def test_the_scan_finds_the_bodies_that_use_timers_or_messages():
