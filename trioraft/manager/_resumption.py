@@ -48,7 +48,8 @@ _INERT: Final = (EntryKind.NOOP, EntryKind.CONFIGURATION)
 _log = logging.getLogger("trioraft.node")
 
 
-def _can_have_exchange(kind: type[StateMachine]) -> bool:
+def can_have_exchange(kind: type[StateMachine]) -> bool:
+    """Whether a class can use timers, messages or transactions, if only by receiving one."""
     return issubclass(kind, Replicated) and kind.store_state is StateMachine.store_state
 
 
@@ -92,7 +93,7 @@ class Resumption:
         if found is None or found.record is None or found.failure is not None:
             return False
         kind = self._hosting.classes.get(found.record.class_name)
-        return (kind is None or _can_have_exchange(kind)) and not is_idle(found, self._ends)
+        return (kind is None or can_have_exchange(kind)) and not is_idle(found, self._ends)
 
     # --- opening groups ---------------------------------------------------------------------------
 
@@ -150,7 +151,7 @@ class Resumption:
             text = "cannot open group %d to continue any timers or messages that it has: %s"
             self._warn("resuming", text, group_id, explain(error))
             return False
-        if _can_have_exchange(type(machine)):
+        if can_have_exchange(type(machine)):
             return True
         self._note({key: self._storage.recovered[group_id].durable.outline.last})
         return False
@@ -189,7 +190,7 @@ class Resumption:
     def _lacks_exchange(self, driver: Driver) -> bool:
         """Whether a replica is certain to have no exchange once it has applied its whole log."""
         machine, applier, log = driver.machine, driver.applier, driver.core.log
-        if not _can_have_exchange(type(machine)):
+        if not can_have_exchange(type(machine)):
             return True
         if machine._trioraft_has_exchange() or applier.halted is not None:
             return False

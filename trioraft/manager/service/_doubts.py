@@ -25,6 +25,7 @@ from ...replicated.exchange import (
     undelivered_decision,
 )
 from .._parts import NodeParts
+from .._resumption import can_have_exchange
 from ..admin._pending import report_pending
 from ..courier import Replica
 
@@ -89,9 +90,12 @@ async def pending_groups(parts: NodeParts, after: GroupId = -1) -> list[dict[str
     _check((after, int))
     hosting, rows = parts.hosting, list[dict[str, Any]]()
     for group_id in sorted(each for each in hosting.on_disk() if each > after):
-        if hosting.resumption.may_have_work(group_id):
+        driver = hosting.running.get(group_id)
+        # Without a leader, the group's first message or lock may be only on unreachable nodes.
+        is_unknown = driver and driver.leader is None and can_have_exchange(type(driver.machine))
+        if is_unknown or hosting.resumption.may_have_work(group_id):
             await trio.lowlevel.checkpoint()
-            if (row := await _pending_row(hosting.running.get(group_id))) is not None:
+            if (row := await _pending_row(driver)) is not None:
                 rows.append({"group": group_id, "name": parts.directory.name_of(group_id), **row})
             if len(rows) == _GROUPS_MAX:
                 break
