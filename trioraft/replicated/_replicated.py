@@ -84,7 +84,7 @@ from ._strict import (
 from ._unknown import unknown_attributes
 from ._upgrade import upgrade_to
 from ._walks import Walker
-from .exchange import Exchange, Lock, answer_query, apply_entry, summarize
+from .exchange import Exchange, answer_query, apply_entry, summarize
 from .values import TYPED_LEVEL, UNCHANGING, Annotations, Copier, freeze_attributes
 
 _log = logging.getLogger("trioraft.node")
@@ -522,8 +522,8 @@ class Replicated(StateMachine):
         if (exchange := self._trioraft.exchange) is None:
             return None, 0
         # NB: in this order. A lock ends before its commit runs.
-        fields, applying = exchange.transactions.lock, exchange.applying
-        if fields is None or (lock := Lock(*fields)).first > index:
+        lock, applying = exchange.transactions.locked(), exchange.applying
+        if lock is None or lock.first > index:
             return None, applying
         return PendingLock(lock.key, lock.coordinator, lock.awaited, lock.time), applying
 
