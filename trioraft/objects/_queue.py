@@ -34,7 +34,7 @@ from .._errors import (
     explain,
     repr_of,
 )
-from ..replicated import Call, NotYet, SortedDict, checked, command, of_library, query
+from ..replicated import Body, NotYet, SortedDict, checked, command, of_library, query
 from ._collections import take_page
 from ._dispatch import Dispatch, LogClock
 from ._leases import (
@@ -252,10 +252,8 @@ class Queue(WithQuota, Generic[V]):
         """
         return self._trioraft_add(body, delay, id)
 
-    def _trioraft_room(self, call: Call) -> int | None:
-        """Return how many calls like this one fit, if a message for it is to wait for room."""
-        method = self._trioraft_methods.get(call.name)
-        body = None if method is None else method.bodies.get(call.version)
+    def _trioraft_room(self, body: Body | None) -> int | None:
+        """Return how many calls of this body fit, if a message for it is to wait for room."""
         is_put = body is not None and body.is_built_in and body.name in _PUTS
         return self._size - len(self._jobs) - len(self._dead) if is_put else None
 

@@ -248,7 +248,7 @@ class Exchange:
         if not self.has_letters or not (handler is None or is_return_address(handler)):
             return False
         queue: Any = self._machine
-        if not is_queue(queue) or (room := queue._trioraft_room(call)) is None:
+        if not is_queue(queue) or (room := queue._trioraft_room(self._body_of(call))) is None:
             return False
         lock, items = self.transactions.locked(), self.line.items_from()
         ahead += sum(len(item[1]) if item[0] == "steps" else 1 for _, item in items)
