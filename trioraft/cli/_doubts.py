@@ -91,6 +91,10 @@ class Survey:
         """What `begin` has collected from the leaders, by group id."""
         return [self._rows[each] for each in sorted(self._rows)]
 
+    @property
+    def is_complete(self) -> bool:
+        return not (self.missed or self.unread)
+
     def gaps(self) -> Report:
         return {
             "missed": [{"node": node_id, "error": text} for node_id, text in self.missed.items()],

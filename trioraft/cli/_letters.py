@@ -51,11 +51,10 @@ async def _list_groups(options: Namespace) -> int:
         await survey.begin()
     keys = "group", "name", "dead_letters", "dropped"
     rows = [{key: row[key] for key in keys} for row in survey.rows if row.get("dead_letters")]
-    is_complete = not (survey.missed or survey.unread)
     lines = [f"{label(row['group'], row['name'])}: {describe_letters(row)}" for row in rows] or [
-        "there are no dead letters" + " in the groups that were examined" * (not is_complete)
+        "there are no dead letters" + " in the groups that were examined" * (not survey.is_complete)
     ]
-    code = EXIT_OK if is_complete and not rows else EXIT_PROBLEM
+    code = EXIT_OK if survey.is_complete and not rows else EXIT_PROBLEM
     return finish(options, {"groups": rows, **survey.gaps()}, [*lines, *survey.gap_lines()], code)
 
 

@@ -167,11 +167,10 @@ async def list_doubts(options: Namespace) -> int:
         "channels": [*map(_document, channels)],
         **survey.gaps(),
     }
-    is_complete = not (survey.missed or survey.unread)
     lines = [line for each in found for line in _lines(each)] or [
-        "nothing is in doubt" + " in the groups that were examined" * (not is_complete)
+        "nothing is in doubt" + " in the groups that were examined" * (not survey.is_complete)
     ]
-    code = EXIT_OK if is_complete and not found else EXIT_PROBLEM
+    code = EXIT_OK if survey.is_complete and not found else EXIT_PROBLEM
     return finish(options, document, [*lines, *survey.gap_lines()], code)
 
 
