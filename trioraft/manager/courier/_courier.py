@@ -33,6 +33,12 @@ INQUIRY_INTERVAL: Final = 3.0
 """Seconds between a locked participant's attempts to contact its coordinator."""
 
 
+class _LetterCounts(NamedTuple):
+    kept: int
+    created: int
+    dropped: int
+
+
 class _Survey(NamedTuple):
     channels: list[str]
     """The keys of those that have changed."""
@@ -41,8 +47,7 @@ class _Survey(NamedTuple):
     lock: Lock | None
     failed: int
     failures: tuple[tuple[float, str, str, str], ...]
-    letters: tuple[int, int, int]
-    """How many dead letters there are, and how many were ever created and dropped."""
+    letters: _LetterCounts
 
 
 class Courier:
@@ -59,7 +64,7 @@ class Courier:
         self.lock_problem: str | None = None
         """Why the coordinator that this group waits for cannot be contacted."""
         self._failed: int | None = None
-        self._letters: tuple[int, int, int] | None = None
+        self._letters: _LetterCounts | None = None
 
     async def run(self) -> None:
         """Work until cancelled. It may be called again after an error."""
@@ -87,7 +92,9 @@ class Courier:
             exchange.transactions.locked(),
             exchange.failed,
             exchange.failures,
-            (len(exchange.letters), exchange.letters.created, exchange.letters.dropped),
+            _LetterCounts(
+                len(exchange.letters), exchange.letters.created, exchange.letters.dropped
+            ),
         )
 
     def _log_failures(self, survey: _Survey) -> None:
@@ -96,14 +103,15 @@ class Courier:
         for _, what, class_name, text in survey.failures[-count:] if count > 0 else ():
             self._tasks.warn("failed call", f"the {what} has failed: {class_name}: {text}")
 
-    def _log_letters(self, letters: tuple[int, int, int]) -> None:
-        (_, known, reported), self._letters = self._letters or letters, letters
-        count, created, dropped = letters
+    def _log_letters(self, letters: _LetterCounts) -> None:
+        """Log only what is new since the first survey, so that a new leader repeats nothing."""
+        before, self._letters = self._letters or letters, letters
+        kept, created, dropped = letters
         advice = f"run `trioraft dead-letters {self._replica.id}`"
-        if created > known:
-            text = f"a failed call is kept as dead letter {created} ({count:,} in all): {advice}"
+        if created > before.created:
+            text = f"a failed call is kept as dead letter {created} ({kept:,} in all): {advice}"
             self._tasks.warn("dead letter", text)
-        if dropped > reported:
+        if dropped > before.dropped:
             text = f"the oldest dead letter was dropped at the limit ({dropped:,} so far): {advice}"
             self._tasks.warn("dropped letter", text)
 
