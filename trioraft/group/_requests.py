@@ -385,8 +385,8 @@ class Requests:
             try:
                 return await self.ask(RequestKind.QUERY, payload, begun)
             except OutcomeUnknownError:
-                is_long = trio.current_time() >= begun + self._host.forward_timeout
-                if not (is_long and self._applier.is_patient):
+                is_late = trio.current_time() >= begun + self._host.forward_timeout
+                if not (is_late and self._applier.is_patient):
                     raise
             # The query may need longer than `forward_timeout`, which does not limit a local one.
             return await self.read(query, "follower")
