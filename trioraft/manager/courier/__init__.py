@@ -17,6 +17,6 @@ it. A courier keeps nothing that must survive it, and all its entries may be rep
 """
 
 from ._couriers import Couriers as Couriers
-from ._receiving import deliver as deliver, deliver_returnable as deliver_returnable
+from ._receiving import deliver as deliver
 from ._replica import Replica as Replica, take_batch as take_batch
 from ._sending import ChannelStatus as ChannelStatus

@@ -41,38 +41,25 @@ from ._replica import BATCH_MAX, Replica
 
 
 async def deliver(
-    parts: NodeParts, group_id: GroupId, incarnation: int, channel: Any, messages: Any
-) -> dict[str, Any]:
-    """Propose messages to their target. Any error is a reason to call again.
-
-    Args:
-        channel: ``[source, birth, key, the position before the first message]``.
-        messages: rows of ``[number, mark, payload]``.
-
-    Returns: the target's ``position`` in the channel, or the ``failure`` of a target that can never
-    accept a message.
-    """
-    return await _deliver(parts, group_id, incarnation, channel, messages, is_returnable=False)
-
-
-async def deliver_returnable(
-    parts: NodeParts, group_id: GroupId, incarnation: int, channel: Any, messages: Any
-) -> dict[str, Any]:
-    """Like `deliver`, for a source that keeps dead letters. A ``failure`` may come with ``last``,
-    the number of a message that is too large to be logged and sent back. Only that one fails.
-    """
-    return await _deliver(parts, group_id, incarnation, channel, messages, is_returnable=True)
-
-
-async def _deliver(
     parts: NodeParts,
     group_id: GroupId,
     incarnation: int,
     channel: Any,
     messages: Any,
     *,
-    is_returnable: bool,
+    is_returnable: bool = False,
 ) -> dict[str, Any]:
+    """Propose messages to their target. Any error is a reason to call again.
+
+    Args:
+        channel: ``[source, birth, key, the position before the first message]``.
+        messages: rows of ``[number, mark, payload]``.
+        is_returnable: whether the source keeps dead letters.
+
+    Returns: the target's ``position`` in the channel, or the ``failure`` of a target that can never
+    accept a message. A ``failure`` may come with ``last``, the number of a message that is too
+    large to be logged and sent back. Only that one fails.
+    """
     match channel:
         case [int(source), str(birth), str(key), [int(), int()] as previous] if source >= 0:
             rows = await in_thread_if_long(

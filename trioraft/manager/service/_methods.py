@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Final
 
 import attrs
@@ -18,7 +18,7 @@ from .._config import Right
 from .._draining import drain
 from .._operations import Operations
 from ..admin._report import group_rankings, group_report, node_report
-from ..courier import deliver, deliver_returnable
+from ..courier import deliver
 from . import _backup, _doubts, _groups, _letters, _named, _nodes, _objects, _reads
 
 
@@ -107,6 +107,8 @@ METHODS: Final[dict[str, Method]] = {
     "wait-applied": Method(_reads.wait_applied, "query", of_group=True),
     "tail": Method(_reads.tail, "query", of_group=True),
     "deliver": Method(deliver, "operate", of_group=True, is_for_nodes=True),
-    "deliver-returnable": Method(deliver_returnable, "operate", of_group=True, is_for_nodes=True),
+    "deliver-returnable": Method(
+        partial(deliver, is_returnable=True), "operate", of_group=True, is_for_nodes=True
+    ),
     "drain": Method(drain, "operate", of_group=True, is_for_nodes=True),
 }
