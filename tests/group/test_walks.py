@@ -16,7 +16,7 @@ from tests.clocks import Gate, jump
 from tests.manager.cluster import eventually, running_cluster
 from trioraft import step
 from trioraft.group import _walk_slots, driver_of, in_thread, is_large, is_long
-from trioraft.manager.courier import _checking as _courier, _receiving
+from trioraft.manager.courier import _checking as _courier
 from trioraft.manager.service import _converter
 from trioraft.objects import Map
 from trioraft.replicated import (
@@ -267,7 +267,7 @@ async def test_a_large_message_and_large_steps_are_checked_off_the_loop():
     async with two_nodes(Stock, Stock) as world:
         first, second = world.objects
         await first.store(ROWS)
-        walks = (_receiving, "size_of"), (_courier, "check_step"), (_atomic, "open_answer")
+        walks = (_courier, "size_of"), (_courier, "check_step"), (_atomic, "open_answer")
         with spying(*walks) as seen:
             await first.forward(2)
             await eventually(lambda: world.replica(2).machine.rows)

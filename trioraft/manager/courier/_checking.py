@@ -5,8 +5,9 @@ know would stop every replica.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from ..._errors import BusyError, VersionError, WireError
 from ...replicated import (
@@ -20,7 +21,16 @@ from ...replicated import (
     has_typed,
     in_thread_if_long,
 )
-from ...replicated.exchange import MessageFailure, resolve
+from ...replicated.exchange import (
+    LIBRARY,
+    USER,
+    MessageFailure,
+    is_return_address,
+    resolve,
+    return_address_in,
+    size_of,
+)
+from ...wire import decode_value
 from ._replica import Replica
 
 T = TypeVar("T")
@@ -101,3 +111,40 @@ def _or_failure(code: Callable[[], T]) -> T | MessageFailure:
 def _is_not_in_use(failure: MessageFailure) -> bool:
     """Whether a call needs a version or a field that this replica does not have in use."""
     return failure.class_name == BusyError.__name__
+
+
+def is_message(message: Any, key: str) -> bool:
+    """Whether a message is well-formed, and belongs in the channel with this key."""
+    match message:
+        case ["call", bytes(call), bytes() | None as handler]:
+            return key.startswith(USER) and _is_deferred(call) and _is_handler(handler)
+        case _ if not key.startswith(LIBRARY):  # replicas would take it for a call, and stop
+            return False
+        case ["failed", str(), bytes() | None as handler, str(), str()]:
+            return _is_handler(handler)
+        case ["prepare", int(), list(parts)] | ["vote", int(), bool(), list(parts)]:
+            return bool(parts) and all(type(each) is bytes for each in parts)
+        case ["decide", int(), bool()]:
+            return True
+    return False
+
+
+def _is_handler(handler: bytes | None) -> bool:
+    if handler is None or not _is_deferred(handler):
+        return handler is None
+    if (address := return_address_in(handler)) is None:
+        return not is_return_address(handler)
+    # NB: a retry makes the target the key of a channel, which must be printable.
+    return str(address.target).isprintable() and (
+        address.call is None or _is_deferred(address.call)
+    )
+
+
+def _is_deferred(call: bytes) -> bool:
+    match decode_value(call):
+        case [str(), list(), dict()]:
+            # NB: replicas compute the size of an error handler, and would stop if that failed.
+            with suppress(LookupError, TypeError, ValueError):
+                size_of(call)
+                return True
+    return False

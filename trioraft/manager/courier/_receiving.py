@@ -20,8 +20,6 @@ from ...group import driver_of
 from ...replicated import CallCodec, Replicated, calls_of, encode_library_error, in_thread_if_long
 from ...replicated.exchange import (
     LETTERS_LEVEL,
-    LIBRARY,
-    USER,
     Exchange,
     MessageFailure,
     Position,
@@ -30,13 +28,11 @@ from ...replicated.exchange import (
     check_exchange,
     is_queue,
     is_return_address,
-    return_address_in,
-    size_of,
 )
 from ...sessions import Waiter
 from ...wire import decode_value, encode_value
 from .._parts import NodeParts
-from ._checking import Checker
+from ._checking import Checker, is_message
 from ._replica import BATCH_MAX, Replica
 
 
@@ -154,50 +150,13 @@ def _read_messages(rows: Any, key: str) -> list[tuple[list[int], list[Any]]]:
     found = list[tuple[list[int], list[Any]]]()
     for row in rows:
         match row:
-            case [int(number), int(mark), bytes(payload)] if _is_message(
+            case [int(number), int(mark), bytes(payload)] if is_message(
                 message := decode_value(payload), key
             ):
                 found.append(([number, mark], message))
             case _:
                 raise WireError("a message is malformed, or is from a newer version of trioraft")
     return found
-
-
-def _is_message(message: Any, key: str) -> bool:
-    """Whether a message is well-formed, and belongs in the channel with this key."""
-    match message:
-        case ["call", bytes(call), bytes() | None as handler]:
-            return key.startswith(USER) and _is_deferred(call) and _is_handler(handler)
-        case _ if not key.startswith(LIBRARY):  # replicas would take it for a call, and stop
-            return False
-        case ["failed", str(), bytes() | None as handler, str(), str()]:
-            return _is_handler(handler)
-        case ["prepare", int(), list(parts)] | ["vote", int(), bool(), list(parts)]:
-            return bool(parts) and all(type(each) is bytes for each in parts)
-        case ["decide", int(), bool()]:
-            return True
-    return False
-
-
-def _is_handler(handler: bytes | None) -> bool:
-    if handler is None or not _is_deferred(handler):
-        return handler is None
-    if (address := return_address_in(handler)) is None:
-        return not is_return_address(handler)
-    # NB: a retry makes the target the key of a channel, which must be printable.
-    return str(address.target).isprintable() and (
-        address.call is None or _is_deferred(address.call)
-    )
-
-
-def _is_deferred(call: bytes) -> bool:
-    match decode_value(call):
-        case [str(), list(), dict()]:
-            # NB: replicas compute the size of an error handler, and would stop if that failed.
-            with suppress(LookupError, TypeError, ValueError):
-                size_of(call)
-                return True
-    return False
 
 
 async def _resolve(checker: Checker, message: list[Any]) -> tuple[list[Any], MessageFailure | None]:
