@@ -66,6 +66,7 @@ class Bench:
                 machine=StateMachine(),
                 applier=applier,
                 inbox=self.inbox,
+                tasks=None,
                 host=host,
                 core=None,
                 config=GroupConfig(),
