@@ -134,7 +134,6 @@ from ._waiting import NotYet as NotYet
 from .exchange import MessageFailure as MessageFailure
 from .values import (
     DEPTH_MAX as DEPTH_MAX,
-    FINISHED as FINISHED,
     FINISHED_LEVEL as FINISHED_LEVEL,
     STORED_DEPTH_MAX as STORED_DEPTH_MAX,
     Converter as Converter,
