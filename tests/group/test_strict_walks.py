@@ -35,3 +35,16 @@ async def test_a_large_new_value_is_settled_off_the_loop_and_counts_once(is_nest
             assert await builder.build(6000, is_nested) == (2, 6001)
         assert seen == {"check_storable": False}
         assert applier_of(world).walk is not None
+
+
+async def test_a_slow_command_does_not_touch_the_other_attributes(monkeypatch):
+    check, checked = _journal.check_storable, set()
+    async with two_nodes(Builder) as world:
+        (builder,) = world.objects
+        await builder.build(1, False)
+        monkeypatch.setattr(_journal, "_WEIGH_SECONDS", -1)
+        monkeypatch.setattr(
+            _journal, "check_storable", lambda *args: (checked.add(args[1]), check(*args))
+        )
+        await builder.build(1, True)
+        assert checked == {"runs", "tables"}

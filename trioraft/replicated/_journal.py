@@ -116,9 +116,11 @@ class Journal:
             return False
         if calls.exchange is not None and calls.exchange.applying:
             return False
+        thread, self._thread = self._thread, 0  # or reading the attributes would use them all
+        attributes, self._thread = read_attributes(machine), thread
         touched = [
             value
-            for name, value in read_attributes(machine).items()
+            for name, value in attributes.items()
             if self._stored.get(name) is not value and id(value) not in self._changes
         ]
         with self.paused():
