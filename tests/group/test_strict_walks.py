@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 import pytest
 
 import trioraft
@@ -48,3 +50,29 @@ async def test_a_slow_command_does_not_touch_the_other_attributes(monkeypatch):
         )
         await builder.build(1, True)
         assert checked == {"runs", "tables"}
+
+
+@dataclasses.dataclass(unsafe_hash=True)
+class Key:
+    number: int
+
+
+class Keyed(trioraft.Replicated, strict=True):
+    items: dict[Key, int]
+
+    def __init__(self):
+        self.items = {}
+
+    @trioraft.command
+    def add(self):
+        key = Key(1)
+        self.items[key] = 1
+        key.number = 2
+
+
+@pytest.mark.parametrize("seconds", [-1, 1000])
+async def test_the_speed_of_a_command_does_not_decide_its_outcome(seconds, monkeypatch):
+    monkeypatch.setattr(_journal, "_WEIGH_SECONDS", seconds)
+    async with two_nodes(Keyed) as world:
+        await world.objects[0].add()
+        assert world.replica(1).machine.items == {Key(2): 1}

@@ -124,7 +124,11 @@ class Journal:
             if self._stored.get(name) is not value and id(value) not in self._changes
         ]
         with self.paused():
-            touched += [each.items[key] for each in self._open for key in each.fresh]
+            for each in self._open:
+                # NB: only a slow replica gets here, so nothing may raise. A mutable key may not be
+                # found again, and `settle` copies its whole dict anyway.
+                is_whole = each.backup is not None
+                touched += [each.items] if is_whole else map(each.items.get, each.fresh)
         return is_large([touched])
 
     def use(self, name: str, value: Any) -> Any:
