@@ -310,6 +310,28 @@ async def test_a_message_that_is_too_large_for_its_target_is_kept(virtual_time):
         )
 
 
+async def test_a_dead_letter_that_is_too_large_for_its_sender_waits_for_a_higher_limit(
+    virtual_time,
+):
+    class Wordy(Shop):
+        @command
+        def post_long(self, target):
+            self.context.send(target, Shop.work, "x" * 5000)
+
+    async with boxes(groups=1, machine=Wordy) as (cluster, _):
+        node, source = cluster.nodes[1], Wordy()
+        config = GroupConfig(entry_bytes_max=4096)
+        await node.up.add_group(2, source, members={1}, config=config)
+        await source.post_long(1)
+        await trio.sleep(5)
+        assert "entry_bytes_max of group 2" in stuck(node)["l#2"].error
+        await cluster.stop(1)
+        await cluster.start(1)  # with the default limit
+        source = node.up.open(2, Wordy)
+        await trio.sleep(30)
+        assert [each.target for each in letters(source).values()] == [1]
+
+
 async def test_a_timer_that_is_set_in_a_transaction_becomes_a_dead_letter_once(virtual_time):
     async with boxes(machine=Shop) as (cluster, a, b):
         await cluster.nodes[1].up.atomically(step(a.later, 0, ["a"]), step(b.later, -5, ["b"]))

@@ -67,9 +67,12 @@ class Jobs(Queue):
 
 
 GROUPS = {
-    1: (Desk, [1]), 11: (Jobs, [1]),
-    2: (Desk, [2]), 12: (Jobs, [2]),
-    3: (Desk, [1, 2]), 13: (Jobs, [1, 2]),
+    1: (Desk, [1]),
+    11: (Jobs, [1]),
+    2: (Desk, [2]),
+    12: (Jobs, [2]),
+    3: (Desk, [1, 2]),
+    13: (Jobs, [1, 2]),
 }
 """The class and the members of each group."""
 

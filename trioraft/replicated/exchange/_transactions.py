@@ -244,8 +244,8 @@ class Transactions:
             if (since := self.unavailable.get(group_id)) is not None:
                 return (
                     f"group {group_id} is unavailable: it did not vote in a transaction that was"
-                    f" aborted {at.time - since:.0f} s ago, and has not responded since. Check that"
-                    " a majority of its replicas runs"
+                    f" aborted {at.time - since:.0f} s ago, and has not responded since. Run"
+                    " `trioraft explain` for it"
                 )
             waiting = self._exchange.channels.unconfirmed(key_of(LIBRARY, group_id))
             if waiting >= LIBRARY_MESSAGES_MAX:
