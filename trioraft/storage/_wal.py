@@ -559,7 +559,9 @@ class DirectoryStorage(MultiRaftStorage):
         return self._idle_file.ends
 
     def note_idle_log_ends(self, ends: Mapping[GroupKey, EntryId]) -> None:
-        self._idle_file.note(ends)
+        failure = None if self._shared_state is None else self._shared_state.failure
+        if failure is None or failure.kind == "closed":  # leave a failed disk alone
+            self._idle_file.note(ends)
 
     # -- writes ------------------------------------------------------------------------------------
 
