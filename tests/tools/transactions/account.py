@@ -1,4 +1,4 @@
-"""The replicated class of the workloads.
+"""The replicated classes of the workloads.
 
 Every command appends itself to its account's journal, and every call returns the length that the
 journal had before it. That gives the checks the order of the writes, and the version of each read.
@@ -8,14 +8,16 @@ The first argument of each method is a *tag*, which identifies one step of one c
 from __future__ import annotations
 
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from trioraft import Replicated, command, query
-from trioraft.objects import SortedDict
+from trioraft.objects import Queue, SortedDict
 
 OPENING_BALANCE: Final = 100
 PAGE: Final = 2000
 """The most journal entries that one query returns."""
+JOBS: Final = "jobs"
+"""The name of the group of `Jobs`."""
 
 
 class RefusedError(Exception):
@@ -39,8 +41,18 @@ class Account(Replicated):
 
     def _take(self, tag: str, amount: int) -> None:
         if amount > self.balance:
-            raise RefusedError(tag, len(self.journal))
+            self._refuse(tag, len(self.journal))
         self.balance -= amount
+
+    def _refuse(self, tag: str, position: int) -> NoReturn:
+        raise RefusedError(tag, position)
+
+    def _spoil(self, tag: str, target: int | str) -> None:
+        """Do everything that must be undone."""
+        self.balance += 1
+        self.context.send(target, Account.deposit, tag, 1)
+        self.context.call_later(0, Account.ring, tag)
+        self.context.cancel_timer("a")
 
     # --- the bank ---------------------------------------------------------------------------------
 
@@ -60,11 +72,8 @@ class Account(Replicated):
 
     @command
     def fail(self, tag: str, target: str):
-        """Do everything that an abort must undo, and raise. Only for transactions."""
-        self.balance += 1
-        self.context.send(target, Account.deposit, tag, 1)
-        self.context.call_later(0, Account.ring, tag)
-        self.context.cancel_timer("a")
+        """Raise after changes. Only for transactions and strict accounts."""
+        self._spoil(tag, target)
         raise RefusedError(tag, self._note("fail", tag, target))
 
     # --- list-append ------------------------------------------------------------------------------
@@ -96,7 +105,7 @@ class Account(Replicated):
     def receive(self, tag: str, amount: int, source: str, is_welcome: bool):
         position = self._note("receive", tag, amount, source, is_welcome)
         if not is_welcome:
-            raise RefusedError(tag, position)
+            self._refuse(tag, position)
         self.balance += amount
         self.in_transit -= amount
 
@@ -125,8 +134,48 @@ class Account(Replicated):
     def ring(self, tag: str):
         self._note("ring", tag)
 
+    # --- work without an error handler ------------------------------------------------------------
+
+    @command
+    def post(self, tag: str, target: str):
+        self.context.send(target, Account.work, tag)
+        return self._note("post", tag, target), None
+
+    @command
+    def defer(self, tag: str, delay: float):
+        self.context.call_later(delay, Account.work, tag)
+        return self._note("defer", tag, delay), None
+
+    @command
+    def work(self, tag: str):
+        """Fail in two of three attempts."""
+        succeeds = self.context.index % 3 == 0
+        position = self._note("work", tag, succeeds)
+        if not succeeds:
+            self._refuse(tag, position)
+
+    @command
+    def enqueue(self, tag: str, count: int):
+        for number in range(count):
+            self.context.send(JOBS, Queue.put, f"{tag}/{number}")
+        return self._note("enqueue", tag, count), None
+
     # --- for the checks ---------------------------------------------------------------------------
 
     @query
     def entries(self, start: int):
         return [entry for _, entry in islice(self.journal.items_from(start), PAGE)]
+
+
+class StrictAccount(Account, strict=True):
+    """Each of its errors comes after changes."""
+
+    def _refuse(self, tag: str, position: int) -> NoReturn:
+        self._spoil(tag, self.context.group_id)
+        self._note("fail", tag, "")
+        super()._refuse(tag, position)
+
+
+class Jobs(Queue):
+    def __init__(self) -> None:
+        super().__init__(size=2, attempts=1000)

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import itertools
 from collections import ChainMap, Counter, defaultdict
-from collections.abc import Hashable, Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Collection, Hashable, Iterator, Mapping, MutableMapping, Sequence
+from functools import partial
 from graphlib import CycleError, TopologicalSorter
 from typing import Any, Final, NamedTuple
 
@@ -22,7 +23,7 @@ from trioraft.testing import PropertyViolation
 from .account import OPENING_BALANCE
 from .workload import NOWHERE, QUERIES, Call, Step
 
-_DEFERRED: Final = frozenset({"receive", "refund", "ring"})
+_DEFERRED: Final = frozenset({"receive", "refund", "ring", "work"})
 """The methods that only messages and timers call."""
 _REFUSED: Final = "refused"
 
@@ -45,20 +46,27 @@ class Entry(NamedTuple):
     @property
     def writer(self) -> Hashable:
         """Its node in the dependency graph."""
+        if self.method == "work":  # a dead letter may run again
+            return f"work of {self.tag} in entry {self.index}"
         return f"{self.method} of {self.tag}" if self.method in _DEFERRED else self.number
 
 
 Journals = Mapping[str, Sequence[Entry]]
 
 
-def check_history(calls: Sequence[Call], journals: Journals) -> Counter[str]:
+def check_history(
+    calls: Sequence[Call], journals: Journals, strict: Collection[str] = ()
+) -> Counter[str]:
     """Check a history that has come to rest, and return how often notable events occurred.
+
+    Args:
+        strict: the names of the strict accounts.
 
     Raises:
         PropertyViolation: a check failed.
     """
     totals = _check_atomicity(calls, journals)
-    left = unfinished(journals, totals)
+    left = unfinished(journals, strict, totals)
     require(not left, "liveness", f"still pending: {left}")
     views = [view for call in calls for view in _views_of(call)]
     _check_order(calls, views, journals)
@@ -105,18 +113,26 @@ def _check_atomicity(calls: Sequence[Call], journals: Journals) -> Counter[str]:
 # --- messages and timers --------------------------------------------------------------------------
 
 
-def unfinished(journals: Journals, totals: Counter[str] | None = None) -> list[str]:
+def unfinished(
+    journals: Journals, strict: Collection[str] = (), totals: Counter[str] | None = None
+) -> list[str]:
     """Return the messages, error handlers and timers that have yet to run. Add those that have run
     to `totals`.
 
     Raises:
-        PropertyViolation: one ran twice, out of order, early, or without a cause.
+        PropertyViolation: one ran twice, out of order, early, or without a cause; or a strict
+            account has kept a change of a command that raised.
     """
+    for name in strict:
+        for entry in journals[name]:
+            has_raised = entry.method in ("receive", "work") and not entry.args[-1]
+            text = f"{name} has kept {entry}"
+            require(not has_raised and entry.method != "fail", "strictness", text)
     totals = Counter() if totals is None else totals
     return [
         *itertools.chain.from_iterable(
             check(name, journals, totals)
-            for check in (_undelivered, _unrefunded, _unfired)
+            for check in (partial(_undelivered, strict), _unrefunded, _unfired)
             for name in journals
         )
     ]
@@ -126,9 +142,12 @@ def _args(journal: Sequence[Entry], method: str) -> list[tuple[Any, ...]]:
     return [entry.args for entry in journal if entry.method == method]
 
 
-def _undelivered(name: str, journals: Journals, totals: Counter[str]) -> Iterator[str]:
+def _undelivered(
+    strict: Collection[str], name: str, journals: Journals, totals: Counter[str]
+) -> Iterator[str]:
     for source, journal in journals.items():
         sent = [(*args[:3], args[4]) for args in _args(journal, "wire") if args[3] == name]
+        sent = [args for args in sent if args[-1] or name not in strict]
         received = [args for args in _args(journals[name], "receive") if args[2] == source]
         for one, other in zip(itertools.chain(sent, [None]), received, strict=False):
             text = f"{name} received {other}, but the next message from {source} was {one}"

@@ -13,12 +13,13 @@ import trio
 
 import trioraft
 from tests.tools.models.world import require
+from trioraft.replicated.exchange import DeadLetter
 from trioraft.storage import SimulatedDisk
 from trioraft.testing.cluster import _host
 from trioraft.testing.cluster._world import RunQueue, wall_clock_skew
 from trioraft.transport import MemoryNetwork
 
-from .account import Account
+from .account import Account, Jobs, StrictAccount
 from .checks import Entry, Journals
 
 NODES: Final = (1, 2, 3, 4)
@@ -65,6 +66,8 @@ class Nodes:
         self.totals: Final = Counter[str]()
         self.group_ids: Final[dict[str, int]] = {}
         self._nursery = nursery
+        self._letters: dict[str, tuple[int, list[DeadLetter]]] = {}
+        """For each account, the highest applied index that was seen, and the letters there."""
         self._longest: dict[str, list[Entry]] = {}
         rng = random.Random(f"{seed}/snapshots")
         self._config = trioraft.GroupConfig(snapshot_entries=rng.choice((25, 1000)), keep_entries=3)
@@ -90,7 +93,9 @@ class Nodes:
                 addresses=_ADDRESSES,
                 config=TIMING,
                 group_config=self._config,
-                placement=trioraft.PlacementConfig(objects=[Account], directory=NODES[:3]),
+                placement=trioraft.PlacementConfig(
+                    objects=[Account, StrictAccount, Jobs], directory=NODES[:3]
+                ),
             )
             self._nursery.start_soon(process)
 
@@ -101,6 +106,7 @@ class Nodes:
             return
         if host.manager is not None:
             self.journals()  # the node may have applied more than the others
+            self.letters()
             counters = host.manager.counters
             self.totals["elections"] += counters.elections
             self.totals["snapshots taken"] += counters.snapshots_taken
@@ -155,6 +161,15 @@ class Nodes:
                 require(agree, "replicas", f"{name} has another journal on node {node_id}")
                 longest += journal[len(longest) :]
         return {name: [*journal] for name, journal in self._longest.items()}
+
+    def letters(self) -> dict[str, list[DeadLetter]]:
+        """Return the dead letters of each account, from the latest state that was seen."""
+        for name in self.group_ids:
+            for _, group in self.replicas(name):
+                index, exchange = group.status().applied_index, group.machine._trioraft.exchange
+                if exchange is not None and index > self._letters.get(name, (0,))[0]:
+                    self._letters[name] = index, [each for _, each in exchange.letters.oldest()]
+        return {name: letters for name, (_, letters) in self._letters.items()}
 
     def locked_leaders(self) -> list[tuple[int, trioraft.RaftGroup]]:
         """Return the leaders whose object is locked by a prepared transaction."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import random
+import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -20,16 +21,19 @@ from trioraft.manager.placement._directory import DIRECTORY
 from trioraft.testing import PropertyViolation
 from trioraft.testing.cluster._world import virtual_world
 
-from .account import Account
+from .account import JOBS, Account, Jobs, StrictAccount
 from .checks import Journals, check_history, unfinished
+from .errands import Errands
 from .faults import Faults
 from .nodes import NODES, Nodes, is_locked
-from .workload import Workload
+from .outage import Outage
 
 NAMES: Final = ("ada", "bob", "cy", "dee")
 FAULTS: Final = 3
 """Per seed, by default."""
 CALLERS: Final = 4
+OUTAGE_EVERY: Final = 3
+"""One of this many seeds ends with an `Outage`."""
 SETTLE_SECONDS: Final = 120
 """The time limit for everything to finish after the faults."""
 
@@ -37,8 +41,11 @@ SETTLE_SECONDS: Final = 120
 class Scenario:
     def __init__(self, nodes: Nodes, seed: int, report: Callable[[str], object]) -> None:
         self._nodes, self._report = nodes, report
-        self._faults, self._workload = Faults(nodes, seed, report), Workload(NAMES)
         self._rng = random.Random(f"{seed}/scenario")
+        self._faults = Faults(nodes, seed, report)
+        self._workload = Errands(NAMES, self._rng.sample(NAMES, 2), nodes)
+        self._victim = NAMES[-1] if seed % OUTAGE_EVERY == 1 else None
+        """The account of the `Outage`, if this seed has one."""
 
     async def run(self, faults: int) -> Counter[str]:
         nodes, workload = self._nodes, self._workload
@@ -46,12 +53,31 @@ class Scenario:
             nodes.start(node_id)
         with self._limit("creating the groups"):
             await nodes.run_on(1, self._create)
+        async with trio.open_nursery() as worker:
+            worker.start_soon(workload.serve_jobs, random.Random(self._rng.random()))
+            await self._call_under_faults(faults)
+            self._report("the faults and the calls have ended")
+            journals = await self._come_to_rest()
+            if self._victim is not None:
+                with self._limit("the outage"):
+                    await Outage(nodes, workload, self._rng, self._report).run(self._victim)
+                journals = await self._come_to_rest()
+            totals = check_history(workload.calls, journals, workload.strict)
+            totals += workload.check(journals, nodes.letters())
+            worker.cancel_scope.cancel()
+        return totals + workload.totals()
+
+    async def _call_under_faults(self, faults: int) -> None:
+        workload = self._workload
         async with trio.open_nursery() as callers:
+            callers.start_soon(workload.request, random.Random(self._rng.random()))
             for _ in range(CALLERS):
                 call = self._call_as_client if self._rng.random() < 0.35 else self._call_on_node
                 callers.start_soon(call, random.Random(self._rng.random()))
             async with trio.open_nursery() as operator:
                 operator.start_soon(self._faults.operate)
+                for name in NAMES:
+                    operator.start_soon(workload.operate, random.Random(self._rng.random()), name)
                 await self._faults.run(faults)
                 operator.cancel_scope.cancel()
             workload.is_stopping = True
@@ -65,9 +91,6 @@ class Scenario:
         elif callers.cancel_scope.cancel_called:
             waiting = [str(call) for call in workload.calls if call.ended == math.inf]
             raise PropertyViolation("liveness", f"a call did not return; the last: {waiting[-4:]}")
-        self._report("the faults and the calls have ended")
-        journals = await self._come_to_rest()
-        return workload.totals() + check_history(workload.calls, journals)
 
     @contextmanager
     def _limit(self, what: str) -> Iterator[None]:
@@ -77,14 +100,22 @@ class Scenario:
 
     async def _create(self, manager: Any) -> None:
         async def create(name: str) -> None:
-            self._nodes.group_ids[name] = (await manager.create_group(name, Account)).id
-            await manager.open(name, Account).audit("")
+            kind = StrictAccount if name in self._workload.strict else Account
+            replicas = self._rng.randint(1, 2) if name == self._victim else 3
+            group = await manager.create_group(name, kind, replicas=replicas)
+            self._nodes.group_ids[name] = group.id
+            await manager.open(name, kind).audit("")
 
         while len(manager.get_group(DIRECTORY).machine.nodes) < len(NODES):  # noqa: ASYNC110  # has no event
             await trio.sleep(0.3)
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(manager.create_group, JOBS, Jobs)
             for name in NAMES:
-                nursery.start_soon(create, name)
+                if name != self._victim:
+                    nursery.start_soon(create, name)
+        if self._victim is not None:  # the highest id, so that it never coordinates
+            await create(self._victim)
+        await self._workload.begin(self._rng, manager)
 
     # --- callers ----------------------------------------------------------------------------------
 
@@ -114,7 +145,9 @@ class Scenario:
             if not (pending := self._pending(journals)):
                 with self._limit("the last audit"):
                     await self._nodes.run_on(self._rng.choice(NODES), self._audit)
-                if self._nodes.journals() == journals:  # else a cancelled call was still on its way
+                # A cancelled call or retry may still have been on its way.
+                pending = self._workload.unfinished(journals, self._nodes.letters())
+                if self._nodes.journals() == journals and not pending:
                     return journals
             text = f"{SETTLE_SECONDS} s after the last call, this is still pending: {pending}"
             require(trio.current_time() < deadline, "liveness", text)
@@ -124,11 +157,15 @@ class Scenario:
         require(call.outcome == "done", "liveness", f"without faults, this failed: {call}")
 
     def _pending(self, journals: Journals) -> list[str]:
-        pending = unfinished(journals)
+        pending = unfinished(journals, self._workload.strict)
+        pending += self._workload.unfinished(journals, self._nodes.letters())
         for name in NAMES:
             for node_id, group in self._nodes.replicas(name):
                 if is_locked(group):
                     pending.append(f"the lock of {name} on node {node_id}")
+                exchange = group.machine._trioraft.exchange
+                if exchange is not None and exchange.transactions.unavailable:
+                    pending.append(f"an unavailable participant of {name} on node {node_id}")
         for node_id, host in self._nodes.hosts.items():
             if host.manager is None:
                 pending.append(f"the start of node {node_id}")
@@ -171,6 +208,8 @@ def run_seed(seed: int, faults: int = FAULTS, *, is_verbose: bool = False) -> Co
                 stack.enter_context(confined(nodes.network, seed))
                 # Digests take a thread each, which is slow. The scenario compares the journals.
                 stack.enter_context(patch("trioraft.manager.admin._checker.INTERVAL", 25.0))
+                stack.enter_context(warnings.catch_warnings())
+                warnings.filterwarnings("ignore", "retrying dead letter")
                 nursery.start_soon(collect_garbage)
                 try:
                     totals = await Scenario(nodes, seed, report).run(faults)

@@ -14,7 +14,7 @@ import trio
 
 import trioraft
 
-from .account import Account, RefusedError
+from .account import Account, RefusedError, StrictAccount
 
 NOWHERE: Final = "nowhere"
 """The name of a group that does not exist."""
@@ -62,8 +62,10 @@ class Call:
 class Workload:
     """All callers share one, so their calls form one history."""
 
-    def __init__(self, names: Sequence[str]) -> None:
+    def __init__(self, names: Sequence[str], strict: Sequence[str] = ()) -> None:
         self.names: Final = tuple(names)
+        self.strict: Final = tuple(strict)
+        """The names of the strict accounts."""
         self.calls: Final[list[Call]] = []
         self.is_stopping = False
         self._events = itertools.count()
@@ -80,20 +82,25 @@ class Workload:
             pause: the longest pause between two calls, in seconds.
             impatience: a fifth of the calls are cancelled within this many seconds.
         """
-        accounts = {name: caller.open(name, Account) for name in self.names}
+        accounts = self.open(caller)
         while not self.is_stopping:
             with trio.move_on_after(rng.uniform(0, impatience) if rng.random() < 0.2 else math.inf):
-                await self._call(caller, accounts, plan := self._draw(rng))
+                await self.call(caller, accounts, plan := self._draw(rng))
                 if len(plan) > 1:  # a participant may not have learned the decision yet
-                    await self._call(caller, accounts, [self._draw_query(rng, rng.choice(plan)[0])])
+                    await self.call(caller, accounts, [self._draw_query(rng, rng.choice(plan)[0])])
             await trio.sleep(rng.uniform(0, pause))
 
     async def audit(self, caller: Any) -> Call:
         """Read all accounts in one transaction."""
-        accounts = {name: caller.open(name, Account) for name in self.names}
-        return await self._call(caller, accounts, [(name, "audit") for name in self.names])
+        accounts = self.open(caller)
+        return await self.call(caller, accounts, [(name, "audit") for name in self.names])
 
-    async def _call(self, caller: Any, accounts: dict[str, Any], plan: list[Any]) -> Call:
+    def open(self, caller: Any) -> dict[str, Any]:
+        kinds = dict.fromkeys(self.strict, StrictAccount)
+        return {name: caller.open(name, kinds.get(name, Account)) for name in self.names}
+
+    async def call(self, caller: Any, accounts: dict[str, Any], plan: list[Any]) -> Call:
+        """Make a call, and add it to the history. For the plan, see `_draw`."""
         number = len(self.calls)
         steps = tuple(
             Step(account, method, (f"{number}.{place}", *args))
