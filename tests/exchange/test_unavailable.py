@@ -58,6 +58,29 @@ def test_a_participant_that_has_voted_meanwhile_is_not_marked():
     assert not one.exchange.transactions.unavailable
 
 
+def test_a_coordinator_that_returns_cannot_use_the_vote_of_an_aborted_participant():
+    one, two = Group(1, Account), Group(2, Account)
+    one.begin(7, (one, "add", -1), (two, "add", 1))
+    one.deliver(two)
+    assert two.entry("settle", key=7, is_committed=False)
+    settle(one, two)
+    with pytest.raises(TransactionAbortedError, match="an operator has settled"):
+        one.results(7)
+    assert (one.ask("get"), two.ask("get"), two.exchange.failed) == (10, 10, 0)
+
+
+def test_a_decision_that_contradicts_a_settlement_is_reported():
+    one, two = Group(1, Account), Group(2, Account)
+    one.begin(7, (one, "add", -1), (two, "add", 1))
+    one.deliver(two)
+    two.deliver(one)
+    assert two.entry("settle", key=7, is_committed=False)
+    settle(one, two)
+    ((_, what, _, text),) = two.exchange.failures
+    assert "0000000000000007" in what
+    assert "decided to commit" in text
+
+
 async def aborts(node, *steps):
     with pytest.raises(TransactionAbortedError):
         await node.atomically(*steps)

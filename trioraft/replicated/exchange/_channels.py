@@ -163,7 +163,7 @@ class Channels:
         return key, number
 
     def amend(self, key: str, number: int, payload: bytes) -> None:
-        """Replace the payload of a message that the running entry has added."""
+        """Replace the payload of a message. Its target may have accepted the earlier one."""
         message = Message(*self.messages[_place(key, number)])
         self.messages[_place(key, number)] = tuple(message._replace(payload=payload))
         self._count(key, -1, message.payload)

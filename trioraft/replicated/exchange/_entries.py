@@ -264,6 +264,8 @@ def _settle(exchange: Exchange, at: ApplyContext, key: int, is_committed: bool) 
     lock = exchange.transactions.locked(key)
     if lock is None or lock.coordinator == at.group_id:
         return False
+    if not is_committed and exchange.has_letters:
+        exchange.transactions.withdraw_vote(lock)
     exchange.transactions.decide(at, lock.coordinator, key, is_committed)
     return True
 

@@ -35,6 +35,7 @@ from .._state import library_attributes, read_attributes, write_attributes
 from .._walks import keep_saved, on_loop, open_step, postponing, run_then
 from ..values import EXACT_LEVEL, Copier, SortedDict, freeze_attributes
 from ._channels import LIBRARY, LIBRARY_MESSAGES_MAX, key_of
+from ._deferred import MessageFailure
 
 if TYPE_CHECKING:
     from .._replicated import Replicated
@@ -387,8 +388,26 @@ class Transactions:
             if self._exchange.line[joined][3] != coordinator:
                 return
             self._exchange.leave(joined)
-        if key not in self.outcomes:
+        if (outcome := self.outcomes.get(key)) is None:
             self._record(at, key, is_committed, [])
+        elif self._exchange.has_letters and decode_value(outcome)[0] != is_committed:
+            chosen, decided = ("abort", "commit") if is_committed else ("commit", "abort")
+            text = (
+                f"it was settled here with {chosen}, but its coordinator has decided to {decided}:"
+                " the groups disagree, so correct their data"
+            )
+            failure = MessageFailure(TransactionAbortedError.__name__, text)
+            self._exchange.record_failure(f"decision of transaction {key:016x}", failure, at)
+
+    def withdraw_vote(self, lock: Lock) -> None:
+        """Turn an unconfirmed vote into a no, so that a coordinator which returns cannot use it."""
+        channels, key = self._exchange.channels, key_of(LIBRARY, lock.coordinator)
+        for message in [*channels.pending(key)]:
+            if decode_value(message.payload)[:2] == ["vote", lock.key]:
+                answers = [_aborted("an operator has settled the transaction")]
+                channels.amend(
+                    key, message.number, encode_value(["vote", lock.key, False, answers])
+                )
 
     def _unlock(self, at: ApplyContext, lock: Lock, is_committed: bool) -> None:
         boundary, self.lock, self.boundary = self.boundary, None, None
