@@ -188,3 +188,13 @@ async def test_the_error_has_the_names_of_both_groups(virtual_time):
             text = await gives_up(NotLeaderError, client.open(target, Account).get)
             assert "group 'bob'" in text
             assert "group 'ada'" in text
+
+
+async def test_a_participant_that_is_down_already_costs_a_client_one_timeout(virtual_time):
+    async with two_nodes(Account, Account) as world:
+        await world.client.atomically(*world.transfer(1))
+        await world.cluster.crash(2)
+        for limit in (11.5, 1.5, 1.5):
+            with trio.fail_after(limit), pytest.raises(trioraft.TransactionAbortedError):
+                await world.client.atomically(*world.transfer(1))
+        assert await world.objects[0].get() == 9

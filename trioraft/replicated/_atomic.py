@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, NoReturn, TypeVar, cast, overload
+from typing import Any, Final, NamedTuple, NoReturn, TypeVar, cast, overload
 
 import trio
 
@@ -13,6 +14,7 @@ from .._errors import (
     ConditionFailedError,
     ConfigError,
     EntryTooLargeError,
+    NotLeaderError,
     QueryFailedError,
     ResultError,
     WireError,
@@ -29,6 +31,8 @@ from ._results import is_unknown, open_answer, version_of
 from ._steps import Step
 from ._waiting import NotYet
 from .exchange import BYTES_MAX, EXCHANGE_LEVEL, GROUPS_MAX, STEPS_MAX, transact
+
+_REFRESH_SECONDS: Final = 1.0
 
 A = TypeVar("A")
 B = TypeVar("B")
@@ -138,7 +142,8 @@ def _group_of(calls: Calls) -> ObjectGroup:
 async def _locate(objects: list[Calls]) -> None:
     """Learn the id of each object's group, and check that the groups can take part."""
     for calls in objects:
-        await _group_of(calls).locate(is_fresh=False)
+        if calls.level < EXCHANGE_LEVEL:  # otherwise it has been reached before
+            await _group_of(calls).locate(is_fresh=False)
     ids = {_group_of(calls).id for calls in objects}
     if len(ids) > GROUPS_MAX:
         raise ConfigError(
@@ -149,7 +154,9 @@ async def _locate(objects: list[Calls]) -> None:
         # Only the coordinator is called. Without this, a proxy of a deleted group would cause an
         # abort at each retry, and an outdated version would never be refreshed.
         if calls is not coordinator:
-            await _group_of(calls).locate(is_fresh=True)
+            # If it does not respond, the coordinator decides whether it is unavailable.
+            with trio.move_on_after(_REFRESH_SECONDS), suppress(NotLeaderError):
+                await _group_of(calls).locate(is_fresh=True)
         for ended in [*calls.caller.prior_reads.values()]:  # a step is a write through its object
             await ended.wait()
         if calls.level < EXCHANGE_LEVEL:
