@@ -117,3 +117,16 @@ async def test_a_plain_group_is_deleted_without_being_opened(virtual_time):
         await cluster.nodes[1].up.delete_group("plain")
         await trio.sleep(2)
         assert [node.up.counters.groups_touched for node in cluster.running()] == [1, 1, 1]
+
+
+async def test_deletion_reports_the_work_that_it_discards(virtual_time, caplog):
+    async with placed() as cluster:
+        target = await cluster.nodes[1].up.create_group("target", Alarm, replicas=1)
+        (away,) = target.nodes
+        manager = cluster.nodes[away % 3 + 1].up
+        await manager.create_group("sender", Alarm)
+        await cluster.crash(away)
+        for name in ("target", "target", "unknown"):
+            await manager.open("sender", Alarm).post(name)
+        await manager.delete_group("sender")
+        assert "'sender' is being deleted with 2 undelivered messages and 1 dead" in caplog.text

@@ -7,6 +7,7 @@ new transactions for a while. A group without an exchange is neither opened nor 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
@@ -27,6 +28,9 @@ DRAIN_TIMEOUT: Final = 15.0
 
 _PAUSE_MIN: Final = 0.01
 _PAUSE_MAX: Final = 0.5
+_REPORT_SECONDS: Final = 1.0
+
+_log = logging.getLogger("trioraft.node")
 
 
 async def drain_named(
@@ -62,16 +66,34 @@ async def drain(parts: NodeParts, group_id: GroupId) -> bool:
     if not isinstance(group.machine, Replicated):
         return False
     calls, replica, pause = calls_of(group.machine), Replica(driver_of(group)), _PAUSE_MIN
-    with trio.move_on_after(DRAIN_TIMEOUT):
-        while True:
-            try:
-                await replica.catch_up()
-                if calls.exchange is None or await replica.propose("drain", seconds=DRAIN_TIMEOUT):
-                    break
-            except GroupStoppedError:
-                return False
-            except RaftError:
-                pass  # there may be a leader at the next attempt
-            await trio.sleep(pause)
-            pause = min(2 * pause, _PAUSE_MAX)
+    try:
+        with trio.move_on_after(DRAIN_TIMEOUT):
+            while True:
+                try:
+                    await replica.catch_up()
+                    if calls.exchange is None or await replica.propose(
+                        "drain", seconds=DRAIN_TIMEOUT
+                    ):
+                        break
+                except GroupStoppedError:
+                    return False
+                except RaftError:
+                    pass  # there may be a leader at the next attempt
+                await trio.sleep(pause)
+                pause = min(2 * pause, _PAUSE_MAX)
+    finally:
+        # Shielded, because the caller's timeout ends first.
+        with trio.move_on_after(_REPORT_SECONDS, shield=True), suppress(RaftError):
+            await _report_unfinished(parts, replica)
     return True
+
+
+async def _report_unfinished(parts: NodeParts, replica: Replica) -> None:
+    messages, letters = await replica.inspect(
+        lambda exchange: (exchange.channels.backlog, len(exchange.letters))
+    )
+    if messages or letters:
+        _log.warning(
+            "group %r is being deleted with %d undelivered messages and %d dead letters",
+            *(parts.directory.name_of(replica.id) or replica.id, messages, letters),
+        )
