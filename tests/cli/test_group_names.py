@@ -37,6 +37,7 @@ ONLINE = {
     "snapshot": ["kv"],
     "upgrade": ["kv"],
     "quota": ["kv"],
+    "dead-letters": ["kv"],
     "resize-group": ["kv", "--replicas=3"],
     "put": ["--group=kv", "a", "b"],
     "get": ["--group=kv", "a"],

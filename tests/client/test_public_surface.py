@@ -22,6 +22,7 @@ def test_cluster_defines_only_what_users_call() -> None:
         "cancel_decommission",
         *("open", "tail", "plan", "rebalance", "list_groups"),
         *("create_group", "find_group", "resize_group", "delete_group"),
+        *("list_dead_letters", "retry_dead_letters", "drop_dead_letters"),
     }
 
 

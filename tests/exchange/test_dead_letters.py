@@ -211,7 +211,7 @@ def test_below_level_5_failures_are_only_counted_and_snapshots_are_unchanged():
 def test_a_timer_that_is_due_in_the_past_fires_at_once():
     group = Group(1, Shop)
     group.call("open")
-    group.call("later", -1e12, ["a"])
+    group.call("later", -2e9, ["a"])
     settle(group)
     assert group.machine.done == [("a", None)]
     for delay in (float("nan"), float("-inf")):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING, Any, Final, ParamSpec
 
 from .._errors import ConfigError, check_seconds, check_whole, repr_of
@@ -51,7 +50,7 @@ class CommandContext(ApplyContext):
 
         Raises:
             TypeError, WireError: the arguments do not fit the method.
-            ConfigError: `delay` is above 100 years, or negative below feature level 5; or this
+            ConfigError: `delay` is beyond 100 years, or negative below feature level 5; or this
                 object is a database.
             EntryTooLargeError: the arguments exceed 1 MiB.
             BusyError: the group has far too many timers. Usually, the command is rejected before
@@ -104,10 +103,9 @@ class CommandContext(ApplyContext):
         return None if self._calls.exchange is None else self._calls.exchange.failure
 
     def _set_timer(self, name: str | None, delay: float, *call: Any) -> None:
-        is_past = type(delay) in (int, float) and -math.inf < delay < 0
-        if is_past and self._calls.level >= LETTERS_LEVEL:
-            delay = 0
-        check_seconds("delay", delay, 0, DELAY_MAX)
+        earliest = -DELAY_MAX if self._calls.level >= LETTERS_LEVEL else 0
+        check_seconds("delay", delay, earliest, DELAY_MAX)
+        delay = max(delay, 0)
         deferred = self._defer_own(*call)
         exchange, command = self._exchange()
         exchange.set_timer(command, name, self.time + delay, deferred)
