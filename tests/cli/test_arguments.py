@@ -78,6 +78,11 @@ def test_repeated_lists_add_up() -> None:
         ("certificates add-node a --node 1 --node 2", "takes one value"),
         ("certificates add-node a --node 1 --out=", "must be a file system path"),
         ("delete-group a --yes=false", "explicit argument"),
+        ("backup -", "standard output"),
+        ("backup unix:/none -", "standard output"),
+        ("backup 127.0.0.1:1", "looks like an address"),
+        ("backup unix:/none f --node unix:/other", "either as ADDRESS or with --node"),
+        ("backup f --local --node 127.0.0.1:1,127.0.0.1:2", "one node"),
         ("groups --count -1", "0 or more"),
     ],
 )
@@ -101,6 +106,24 @@ async def test_a_backup_neither_replaces_nor_follows_a_symlink(tmp_path: Path) -
             assert ran.code != 0
     assert (tmp_path / "dangling").is_symlink()
     assert (tmp_path / "other").read_bytes() == b""
+
+
+async def test_a_backup_finds_its_node_like_other_commands(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home.mkdir()
+    async with trioraft.open_manager(**node("data")) as manager:
+        await manager.add_group(1, Counter(), members={1})
+        address, absent = str(manager.bound_addresses[0]), f"unix:{home}/none"
+        for variable, *words in (
+            (address, "~/a"),
+            (absent, "--node", address, "~/b"),
+            (absent, address, "~/c"),
+        ):
+            monkeypatch.setenv("TRIORAFT_NODE", variable)
+            ran = await trio.to_thread.run_sync(run, "backup", *words)
+            assert ran.code == 0, ran.err
+    assert sorted(await trio.Path(home).iterdir()) == [trio.Path(home / each) for each in "abc"]
 
 
 def test_the_help_lists_each_command_once_under_its_task() -> None:

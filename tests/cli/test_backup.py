@@ -490,10 +490,10 @@ def test_the_error_names_a_file_that_cannot_be_created(tmp_path: Path) -> None:
 
 
 def test_backup_takes_only_one_node_address(tmp_path: Path) -> None:
-    """A second address would be ignored, so `--node` is rejected."""
+    """A second address would be ignored, so it is rejected."""
     arguments = ("127.0.0.1:1", tmp_path / "backup")
     ran = run("backup", *arguments, "--node", "127.0.0.1:2")
-    assert (ran.code, "unrecognized arguments: --node" in ran.err) == (2, True)
+    assert (ran.code, "either as ADDRESS or with --node" in ran.err) == (2, True)
     ran = run("backup", *arguments)
-    assert (ran.code, "Set the address with ADDRESS" in ran.err) == (2, True)
+    assert (ran.code, "Set the address with --node" in ran.err) == (2, True)
     assert "Set the address with --node" in run("status", "--node", "127.0.0.1:1").err

@@ -31,8 +31,7 @@ def certificates_in(directory: str) -> TlsConfig:
 
 def target_of(options: Namespace) -> Target:
     """Return the nodes in the options, or else those that `discover` finds."""
-    given = getattr(options, "node", None)  # `backup` has no such option
-    addresses = None if given is None else split_addresses(given)
+    addresses = None if options.node is None else split_addresses(options.node)
     return discover(addresses, options.cluster or "", has_tls=bool(options.certificates))
 
 
@@ -229,20 +228,20 @@ async def at_member(options: Namespace) -> AsyncIterator[tuple[Connection, Group
 _ADVICE: Final = {
     "away": (
         "; is the node running, and is that its `listen` address? It needs quic:// if and only if"
-        " the node uses QUIC. Set the address with {}"
+        " the node uses QUIC. Set the address with --node"
     ),
     "plain-text": "; pass your certificate directory with --certificates",
     "no-tls": "; if the node does not use TLS, omit --certificates",
-    "wrong-cluster": "; pass its cluster id with --cluster, or another address as {}",
+    "wrong-cluster": "; pass its cluster id with --cluster, or another address as --node",
 }
 """Advice to append to a `TransportError`, by its kind."""
 
 
-def with_advice(error: RaftError, address: str = "--node") -> str:
-    """Return the error's text and the next step. `address` is the argument that selects a node."""
+def with_advice(error: RaftError) -> str:
+    """Return the error's text and the next step."""
     if not isinstance(error, TransportError):
         return str(error)
     # A client of the whole cluster reports "away" whatever the reasons of the single nodes are.
     if error.kind == "away" and isinstance(error, RejectedError):
         return f"{error}; check --certificates and --cluster"
-    return f"{error}{_ADVICE.get(error.kind, '').format(address)}"
+    return f"{error}{_ADVICE.get(error.kind, '')}"

@@ -87,7 +87,7 @@ def _run(arguments: list[str]) -> int:
     except RaftError as error:
         from ._connect import with_advice
 
-        print_error(with_advice(error, "--node" if "node" in options else "ADDRESS"), error)
+        print_error(with_advice(error), error)
         # NB: from an online command, this error means that the node reported a disk problem.
         is_remote = isinstance(error, StorageError) and "insecure" in options
         return EXIT_UNUSABLE if isinstance(error, _NOT_REACHED) and not is_remote else EXIT_PROBLEM

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 from argparse import Namespace
 from collections.abc import Mapping
@@ -10,12 +11,15 @@ from copy import copy as shallow_copy
 from datetime import UTC, datetime
 from typing import Any
 
+from ..._discovery import split_addresses
 from ..._errors import ConfigError, NotAllowedError, StorageError
+from ..._paths import expand_home
 from ..._types import GroupId, NodeId
 from ...client import PLACED_IDS, Connection
 from ...storage import FileStorage, WalStorage
+from ...transport import parse_address
 from ...wire import GroupCopy
-from .._connect import connect
+from .._connect import connect, target_of
 from .._floor import choose_floor, floor_lines
 from .._output import (
     EXIT_OK,
@@ -41,11 +45,10 @@ async def back_up_groups(options: Namespace) -> int:
         if options.address or options.group or options.stale or options.local:
             raise ConfigError("--verify takes only files: trioraft backup --verify FILE...")
         return await verify_files(options)
-    if options.file is None:
-        raise ConfigError("give a node and a file: trioraft backup ADDRESS FILE")
+    _read_positionals(options)
     async with AsyncExitStack() as stack:
         target = await stack.enter_async_context(local_target(options.file))
-        first = await stack.enter_async_context(connect(options, options.address))
+        first = await stack.enter_async_context(connect(options))
         # A node of another cluster must not pass for one of ours that once had its address.
         pinned = shallow_copy(options)
         if not options.cluster and not options.local:
@@ -101,6 +104,36 @@ async def back_up_groups(options: Namespace) -> int:
         "outside_cut": outside_cut,
     }
     return finish(options, document, lines, EXIT_OK if outcome.is_complete else EXIT_PROBLEM)
+
+
+def _read_positionals(options: Namespace) -> None:
+    """Set `options.node` and `options.file` from ``[ADDRESS] FILE``."""
+    if options.address is None:
+        raise ConfigError("give a file: trioraft backup [ADDRESS] FILE")
+    if options.file is None:
+        if _is_address(word := options.address):
+            raise ConfigError(
+                f"{word} looks like an address. If it is a file, write ./{word}. Otherwise add one:"
+                " trioraft backup ADDRESS FILE"
+            )
+        options.file = expand_home(word, "FILE")
+    elif options.node in (None, options.address, os.environ.get("TRIORAFT_NODE")):
+        options.node = options.address
+    else:
+        raise ConfigError("give the node either as ADDRESS or with --node")
+    if options.file == "-":
+        raise ConfigError(
+            "a backup cannot go to standard output, because it is not written in order: give a"
+            " file or s3://BUCKET/NAME. It is compressed already"
+        )
+    if options.local and len(target_of(options).addresses) > 1:
+        raise ConfigError("--local needs the address of one node: pass it with --node")
+
+
+def _is_address(text: str) -> bool:
+    with suppress(ConfigError):
+        return bool([parse_address(each) for each in split_addresses(text)])
+    return False
 
 
 async def verify_files(options: Namespace) -> int:

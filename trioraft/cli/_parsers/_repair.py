@@ -50,13 +50,11 @@ def _add_backup(commands: Commands) -> None:
         "_backup:back_up_groups",
         "back up all groups of a cluster to a file, or verify a backup",
         group_filter(),
-        connection_options("cluster", "certificates"),
+        connection_options("node", "cluster", "certificates"),
     )
     # NB: with nargs="?", no option could stand between the two.
     for positional in (
-        parser.add_argument(
-            "address", metavar="ADDRESS", help="[quic://]HOST:PORT or unix:/PATH of a node"
-        ),
+        parser.add_argument("address", metavar="ADDRESS", help="optional; the same as --node"),
         parser.add_argument(
             "file", metavar="FILE", type=path_text, help="a new file, or s3://BUCKET/NAME"
         ),
@@ -74,9 +72,7 @@ def _add_backup(commands: Commands) -> None:
         action="store_true",
         help="use the replicas' local state, however stale; works without a leader",
     )
-    parser.add_argument(
-        "--local", action="store_true", help="only the groups of the node at ADDRESS"
-    )
+    parser.add_argument("--local", action="store_true", help="only the groups of that node")
     parser.add_argument(
         "--timeout",
         type=timeout,
