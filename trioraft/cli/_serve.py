@@ -22,7 +22,7 @@ from ..serve import (
     resolve,
     run_node,
 )
-from ._output import EXIT_OK, EXIT_PROBLEM, EXIT_UNUSABLE, finish, print_error
+from ._output import EXIT_OK, EXIT_PROBLEM, EXIT_UNUSABLE, finish, print_error, print_stderr
 
 
 def serve(options: Namespace) -> int:
@@ -30,6 +30,8 @@ def serve(options: Namespace) -> int:
         sys.dont_write_bytecode = True  # importing the objects must create nothing either
     config = _load(options)
     if options.check:
+        for warning in config.warnings:
+            print_stderr(f"trioraft: warning: {warning}")
         trio.run(check_files, config)
         document = {"settings": [each._asdict() for each in config.settings]}
         return finish(

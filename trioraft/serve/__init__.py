@@ -4,7 +4,7 @@ Loading, in the order in which a value travels:
 
 - `_keys` and `_tables` list the keys. Each is also a variable and a flag.
 - `_file` and `_sources` find the raw values, each with its place.
-- `_values` parses them, and `_objects` imports the classes.
+- `_values` parses them, `_placeholders` checks them, and `_objects` imports the classes.
 - `_config` builds the library's config objects, and checks them together.
 
 Running:

@@ -31,6 +31,7 @@ from ..web import check_site
 from ..wire import FRAME_OVERHEAD_MAX, RECORD_HEADER_SIZE, check_cluster_id
 from ._file import read_text
 from ._objects import BUILTINS, import_objects
+from ._placeholders import is_on_disk
 from ._settings import Setting, Settings
 from ._sources import FILE_VARIABLE, Override, from_file, from_overrides, from_variables, unquoted
 from ._values import shown
@@ -80,6 +81,8 @@ class NodeConfig:
     log_format: str
     settings: tuple[Setting, ...] = attrs.field(repr=False, eq=False)
     """A ``(key, value, source)`` tuple for every key, as ``trioraft serve --check`` prints them."""
+    warnings: tuple[str, ...] = attrs.field(default=(), repr=False, eq=False)
+    """Mistakes that do not prevent a start. `open_node` logs them."""
 
 
 def load_config(
@@ -124,9 +127,13 @@ def resolve(
         check_cluster_id(cluster_id)
     with settings.blame("nodes"):
         check_distinct(settings["nodes"], "it")
+    placeholders = settings.placeholders()
+    if "node_id" in placeholders:
+        raise ConfigError(placeholders["node_id"])
     node_id = _node_id(settings)
     nodes = {**settings["nodes"], node_id: _own_address(settings, node_id)}
     settings.resolve_paths(node_id)
+    warnings = _check_placeholders(settings, placeholders)
     settings.derive("listen", nodes[node_id], "advertise" if settings["advertise"] else "nodes")
     _check_same_protocol(settings, nodes[node_id])
     for table in ("transport", "server"):
@@ -150,10 +157,28 @@ def resolve(
         log_level=settings["log_level"],
         log_format=settings["log_format"],
         settings=settings.effective(),
+        warnings=warnings,
     )
     _check_protected(settings, config)
     _check_frames(settings, config)
     return config
+
+
+def _check_placeholders(settings: Settings, found: Mapping[str, str]) -> tuple[str, ...]:
+    """Reject placeholders, unless data is stored under them already. Return warnings for those."""
+    if found and not has_run(settings["data_dir"]):
+        for name, text in found.items():
+            # A node that joins must use the id that its cluster has, and the members check it.
+            if not ((name == "cluster_id" and settings["join"]) or is_on_disk(settings[name])):
+                raise ConfigError(text)
+    advice = {
+        "data_dir": ". Before you change it, stop the node and move the directory",
+        "cluster_id": ". An existing cluster must keep its id",
+    }
+    return tuple(
+        f"{text}. It is used as written, because it is in use already{advice.get(name, '')}"
+        for name, text in found.items()
+    )
 
 
 def _node_id(settings: Settings) -> NodeId:

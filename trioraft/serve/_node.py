@@ -55,6 +55,8 @@ async def open_node(
     """
     if not isinstance(config, NodeConfig):
         raise ConfigError(f"open_node takes the result of load_config(...), not {repr_of(config)}")
+    for warning in config.warnings:
+        _log.warning("%s", warning)
     ssl_context = await check_files(config)
     if config.join and not has_run(config.storage.base_dir):
         await _check_join(config)

@@ -13,6 +13,7 @@ from .._errors import ConfigError
 from .._paths import absolute_path, expand_home
 from .._types import NodeId
 from ..manager import Rights
+from ._placeholders import describe_placeholder
 from ._sources import Given
 from ._tables import KEYS, TABLES
 from ._values import BadValueError
@@ -65,6 +66,14 @@ class Settings:
     def replace(self, name: str, value: object) -> None:
         """Replace a value with its resolved form."""
         self._values[name] = value
+
+    def placeholders(self) -> dict[str, str]:
+        """Return a message for each unknown placeholder, by key. Call before `resolve_paths`."""
+        return {
+            name: f"{_label(given)}: {text}"
+            for name, given in self._given.items()
+            if (text := describe_placeholder(given.key, self[name]))
+        }
 
     def resolve_paths(self, node_id: NodeId) -> None:
         for name, given in self._given.items():
