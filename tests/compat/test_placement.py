@@ -12,6 +12,7 @@ import pytest
 import trio
 
 from tests.progress import fail_if_stalled
+from trioraft._features import FEATURE_LEVEL
 from trioraft.manager.placement._directory import ZONES_VERSION
 
 from .releases import LEVELS, ROOT
@@ -81,3 +82,59 @@ async def test_zones_are_in_effect_after_the_last_node_is_upgraded(
         found = (await nodes[3].report("add"))["result"]
         assert len(found) == 10
         assert found["first"] == counts["first"] + 1
+
+
+async def until(node: Node, request: str, is_done: Callable[[Any], bool]) -> Any:
+    with fail_if_stalled():
+        while not is_done(report := await node.report(request)):  # noqa: ASYNC110  # another process
+            await trio.sleep(0.1)
+    return report
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+async def test_a_group_starts_without_a_node_only_after_the_last_one_is_upgraded(
+    release: Callable[[str], Path],
+) -> None:
+    old = release("d51722c2")
+    async with AsyncExitStack() as stack:
+        base = stack.enter_context(tempfile.TemporaryDirectory(prefix="trioraft-"))
+        addresses = [f"unix:{base}/{number}.socket" for number in (1, 2, 3)]
+        nodes = [Node([n, f"{base}/{n}", f"z{n}", *addresses], "placed") for n in (1, 2, 3)]
+        one, two, three = nodes
+        for node in nodes:
+            await node.start(old if node is three else ROOT)
+            stack.push_async_callback(node.stop)
+        await agreed(nodes)
+        await one.report("create first")
+        await agreed(nodes)
+
+        async def stop_three() -> None:
+            await three.stop(kill=False)
+            for node in (one, two):
+                await until(node, "", lambda each: 3 not in each["live"])
+
+        await stop_three()
+        assert "node 3 is silent" in (await one.report("try create early"))["result"]
+        await three.start(old)
+        await agreed(nodes)
+        await stop_three()
+        await three.start(ROOT)
+        await until(three, "levels", lambda each: each["result"] == [FEATURE_LEVEL] * 2)
+        await agreed(nodes)
+
+        await stop_three()
+        await one.report("create second")
+        await three.start(old)  # older than it has announced
+        await until(three, "log", lambda each: "upgrade trioraft" in str(each["logged"]))
+        await until(two, "", lambda each: 3 in each["live"])
+        await two.report("create third")
+        assert (await two.report("add"))["result"] == {"first": 1, "second": 1, "third": 1}
+        assert (await two.report("levels"))["result"] == [FEATURE_LEVEL] * 4
+        assert (await three.report("log"))["replicas"] == 2
+
+        await three.stop()
+        await three.start(ROOT)
+        await agreed(nodes)
+        await one.stop()
+        assert (await three.report("add"))["result"] == {"first": 2, "second": 2, "third": 2}

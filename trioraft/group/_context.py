@@ -209,6 +209,9 @@ class Host(Protocol):
     def level_of(self, node_id: NodeId) -> int | None:
         """Return the feature level that a node last announced, or None if it never connected."""
 
+    def level_in(self, group_id: GroupId, node_id: NodeId) -> int:
+        """Return the feature level that a group's member is known to support."""
+
     @property
     def older_nodes(self) -> Mapping[NodeId, int]:
         """The peers that announced a lower feature level than this node's, with that level."""

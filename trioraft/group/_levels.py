@@ -4,7 +4,8 @@ Each node announces its level in the handshake. The group's level is replicated 
 table, so snapshots and databases store it.
 
 - The leader proposes the lowest level among the members, including learners and nodes being added.
-  A node that it has never connected to counts as level 0.
+  A node that it has never connected to counts as level 0, or, until it has bootstrapped a named
+  group, as the level of the group directory.
 - It does so ahead of any other proposal, so a new group with all nodes up never applies a command
   at level 0. An idle leader does so when the last member connects.
 - A node known to be below the group's level is rejected as a new member. If the leader learns this
@@ -66,7 +67,7 @@ class Levels:
 
     def _supported(self, nodes: Iterable[NodeId]) -> int:
         host = self._host
-        return min(host.level_of(node_id) or 0 for node_id in (host.node_id, *nodes))
+        return min(host.level_in(self._group_id, each) for each in (host.node_id, *nodes))
 
     def propose(self) -> None:
         """Propose the highest level that all members support, if the group is below it."""

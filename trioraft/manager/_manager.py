@@ -339,9 +339,10 @@ class MultiRaftManager(ManagerBase, Transactor):
         serves requests.
 
         Among the live nodes that have the class, the cluster chooses those that spread the group
-        best over zones and hosts, then those with the fewest groups. If there are too few, the
-        call waits up to `forward_timeout` for more. The group starts at the newest version of its
-        class that all nodes with that class support.
+        best over zones and hosts, then those with the fewest groups. If they are too few but a
+        majority of `replicas`, nodes that are down get the other replicas when they return.
+        Otherwise the call waits up to `forward_timeout` for more. The group starts at the newest
+        version of its class that all nodes with that class support.
 
         Args:
             name: 1 to 200 characters.

@@ -216,6 +216,12 @@ class Node:
                 return f"node {node_id} is not connected: {refusal}"
         return None
 
+    def level_in(self, group_id: GroupId, node_id: NodeId) -> int:
+        level, replica = self.level_of(node_id) or 0, self._groups.get(DIRECTORY)
+        if replica is None or node_id == self.node_id or not isinstance(replica.machine, Directory):
+            return level
+        return max(level, replica.machine.level_shown(group_id, node_id))
+
     def with_older_code(self, group_id: GroupId, nodes: Iterable[NodeId]) -> list[NodeId]:
         group = self._groups.get(group_id)
         return [] if group is None else self.versions.older_than_in_use(group.machine, nodes)

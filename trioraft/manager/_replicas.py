@@ -130,12 +130,18 @@ class LocalReplicas:
             return await self._start(group_id, machine, config)
 
     async def open_placed(
-        self, key: GroupKey, class_name: str, founders: Collection[NodeId] | None
+        self,
+        key: GroupKey,
+        class_name: str,
+        founders: Collection[NodeId] | None,
+        *,
+        has_begun: bool = False,
     ) -> RaftGroup:
         """Create and start the local replica of a named group.
 
         Args:
             founders: the initial voters, or None to join an existing group.
+            has_begun: the group runs elsewhere, and may have removed some of `founders` since.
 
         Raises:
             ConfigError: this node does not have the class, or an initial voter has no address.
@@ -144,7 +150,7 @@ class LocalReplicas:
         group_id = key.group_id
         self._hosting.find_class(group_id, class_name)
         voters = None if founders is None else frozenset(founders)
-        if voters is not None:
+        if voters is not None and not has_begun:
             self._check_members(group_id, voters)
         with self._hosting.opening(group_id), self._hosting.reserve(group_id):
             await self._open_or_create(key, voters, class_name)

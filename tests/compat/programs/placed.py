@@ -4,7 +4,9 @@
 
 It answers each line on its standard input with a line of JSON that describes its replica of the
 group directory. The line ``lead`` makes it the directory's leader first, ``create NAME`` creates a
-group, ``resize NAME`` asks for three replicas, and ``add`` increments its own groups.
+group, ``resize NAME [COUNT]`` asks for COUNT or three replicas, and ``add`` increments its own
+groups. ``try`` before any of these returns a `PlacementError` as the result, and ``levels`` returns
+the feature levels of its replicas. After ``log``, the node does not wait for the directory.
 """
 
 from __future__ import annotations
@@ -35,6 +37,15 @@ async def carry_out(manager: Any, node_id: int, words: list[str]) -> Any:
             await manager.create_group(name, Counter)
         case ["resize", name]:
             await manager.resize_group(name, replicas=3)
+        case ["resize", name, count]:
+            await manager.resize_group(name, replicas=int(count))
+        case ["try", *rest]:
+            try:
+                await carry_out(manager, node_id, rest)
+            except tr.PlacementError as error:
+                return str(error)
+        case ["levels"]:
+            return [manager.get_group(each).status().feature_level for each in manager.group_ids]
         case ["add"]:
             own = [each for each in await manager.list_groups() if node_id in each.nodes]
             return {each.name: await manager.get_group(each.id).machine.add() for each in own}
@@ -57,12 +68,15 @@ async def main(node_id: int, base: str, zone: str, addresses: dict[int, str]) ->
     ) as manager:
         group = manager.get_group(DIRECTORY)
         while line := await trio.to_thread.run_sync(sys.stdin.readline, abandon_on_cancel=True):
-            await retry(group.read_barrier)
+            if line != "log\n":
+                await retry(group.read_barrier)
             result = await carry_out(manager, node_id, line.split())
             directory = group.machine
             report = {
                 "code": tr.__file__,
                 "result": result,
+                "live": [each for each, peer in manager.status().peers.items() if peer.live],
+                "replicas": len(manager.group_ids),
                 "version": directory.version_in_use,
                 "voters": sorted(group.status().voters),
                 "state": {

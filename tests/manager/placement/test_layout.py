@@ -36,8 +36,8 @@ class Zoned(Driven):
 
     def do(self, name: str, /, **arguments: Any) -> None:
         self.index += 1
-        method = Directory._trioraft_methods[name]
-        call = Call(name, method.newest, method.body.pack((), arguments))
+        method = getattr(Directory, name)
+        call = Call(method.name, method.newest, method.body.pack((), arguments))
         self.directory.apply(call, ApplyContext(DIRECTORY, self.index, 1, 1))
 
     def locate(self, node_id: int, label: str) -> None:

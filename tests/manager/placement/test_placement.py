@@ -188,13 +188,15 @@ async def test_a_node_without_the_class_gets_no_group_of_it(virtual_time: None) 
         assert group.nodes == (3, 4, 5)
         with pytest.raises(trioraft.ConfigError, match="Jobs'> is not in `objects`.*--objects"):
             await cluster.nodes[1].up.create_group("more", Jobs)
+        await cluster.crash(4)
         await cluster.crash(5)
         await trio.sleep(5)
         with pytest.raises(trioraft.PlacementError) as refused:
             await cluster.nodes[1].up.create_group("more", "Jobs")
         assert str(refused.value) == (
-            "group 'more' needs 3 nodes, and 2 can take it: node 1 does not name Jobs in its"
-            " `objects`; node 2 does not name Jobs in its `objects`; node 5 is silent"
+            "group 'more' needs 3 nodes, and 1 can take it: node 1 does not name Jobs in its"
+            " `objects`; node 2 does not name Jobs in its `objects`; node 4 is silent; node 5 is"
+            " silent"
         )
         with pytest.raises(trioraft.GroupNotFoundError, match="no group 'more'"):
             await cluster.nodes[1].up.find_group("more")

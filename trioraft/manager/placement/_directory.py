@@ -21,6 +21,7 @@ lost and re-created, because each node registers with the highest id that it has
 **Versions.** Version 2 adds `resize`. Version 3 adds zones, hosts, decommissioning, admissions and
 leader counts. It needs feature level 2, because earlier releases do not announce which versions
 they know. Its attributes stay empty until then, so older commands may use them without diverging.
+Later commands need only a feature level, `SIZES_LEVEL`.
 
 NB: attribute names, row keys, command signatures and error texts are replicated, so changing them
 breaks compatibility with older nodes.
@@ -35,7 +36,7 @@ from typing import Final, NotRequired, TypeAlias, TypedDict
 from ..._errors import GroupExistsError, GroupNotFoundError, PlacementError
 from ..._types import DIRECTORY, GroupId, NodeId
 from ...client import PlacedGroup
-from ...replicated import Replicated, command
+from ...replicated import Replicated, calls_of, command, of_library
 from ._layout import Layout, Location
 
 DIRECTORY_CLASS: Final = "trioraft.Directory"
@@ -46,6 +47,9 @@ ZONES_VERSION: Final = 3
 
 ZONES_LEVEL: Final = 2
 """The feature level that `ZONES_VERSION` needs."""
+
+SIZES_LEVEL: Final = 5
+"""The feature level from which a group may start without some members, and may get smaller."""
 
 
 class NodeRow(TypedDict):
@@ -381,6 +385,24 @@ class Directory(Replicated, is_base=True):
             GroupExistsError: a different group has this name.
             PlacementError: there are too few suitable nodes.
         """
+        return self._create(name, class_name, replicas, live, ())
+
+    @of_library(SIZES_LEVEL)
+    @command
+    def place(
+        self, name: str, class_name: str, replicas: int, live: list[NodeId], absent: list[NodeId]
+    ) -> GroupId:
+        """Like `create`, but if `live` has too few nodes, take a minority from `absent`."""
+        return self._create(name, class_name, replicas, live, absent)
+
+    def _create(
+        self,
+        name: str,
+        class_name: str,
+        replicas: int,
+        live: list[NodeId],
+        absent: Collection[NodeId],
+    ) -> GroupId:
         known = self.names.get(name)
         if known is not None:
             row = self.groups[known]
@@ -392,12 +414,16 @@ class Directory(Replicated, is_base=True):
             return known
         live = sorted({*live} - self.unlocated())
         fit = suitable(self.nodes, class_name, live, self.draining())
+        layout, rank = Layout(self.locations), preference(self.nodes, self.next_id)
         if self.version_in_use >= ZONES_VERSION:
-            rank = preference(self.nodes, self.next_id)
-            nodes = sorted(Layout(self.locations).pick((), fit, replicas, rank))
+            nodes = sorted(layout.pick((), fit, replicas, rank))
         else:
             fit.sort(key=lambda node_id: (self.nodes[node_id]["load"], node_id))
             nodes = sorted(fit[:replicas])
+        if 2 * len(nodes) > replicas:
+            live = [*live, *({*absent} - self.unlocated())]
+            fit = suitable(self.nodes, class_name, live, self.draining())
+            nodes = sorted([*nodes, *layout.pick(nodes, fit, replicas - len(nodes), rank)])
         if len(nodes) < replicas:
             raise PlacementError(
                 f"group {name!r} needs {replicas} nodes, and {len(nodes)} can take it:"
@@ -562,6 +588,15 @@ class Directory(Replicated, is_base=True):
         if group_id is None:
             raise GroupNotFoundError(_no_group(name))
         return self.describe(group_id)
+
+    def level_shown(self, group_id: GroupId, node_id: NodeId) -> int:
+        """Return a feature level that a member supports, even if it has not connected to this node.
+
+        An initial voter bootstraps its replica only after it has applied the group's creation, and
+        with it the directory's level. With an older release, it never gets that far.
+        """
+        row = self.groups.get(group_id)
+        return calls_of(self).level if row is not None and node_id in row["unbegun"] else 0
 
     def describe(self, group_id: GroupId) -> PlacedGroup:
         """Describe an existing group."""

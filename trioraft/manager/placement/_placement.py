@@ -16,12 +16,12 @@ from ..._types import GroupId, NodeId
 from ...client import PlacedGroup, PlannedMove, check_name
 from ...group import RaftGroup, driver_of
 from ...objects import ReplicatedDatabase, place_database, untyped
-from ...replicated import upgrade_to
+from ...replicated import calls_of, upgrade_to
 from .._config import PlacementConfig
 from .._hosting import check_machine
 from .._parts import NodeParts
 from ._decommission import Decommissioner
-from ._directory import Directory
+from ._directory import SIZES_LEVEL, Directory
 from ._labels import Labels
 from ._local import applied_index
 from ._progress import MOVES_MAX, remaining_moves
@@ -42,7 +42,7 @@ class Placement:
 
     def __init__(self, parts: NodeParts, config: PlacementConfig) -> None:
         self._config, self._local = config, parts.directory
-        self._node, self._storage = parts.node, parts.storage
+        self._node, self._storage, self._peers = parts.node, parts.storage, parts.peers
         self._me: Final = parts.node_id
         self._election_timeout = parts.node.timing.election_timeout / 1000
         self._labels = Labels(parts, config)
@@ -63,9 +63,7 @@ class Placement:
         group_id = None
         while group_id is None:
             try:
-                group_id = await directory.create(
-                    name, class_name, replicas, sorted(self._local.live())
-                )
+                group_id = await self._propose(directory, name, class_name, replicas)
             except PlacementError:
                 # Nodes that start together may not all have registered yet.
                 if trio.current_time() >= deadline:
@@ -80,6 +78,17 @@ class Placement:
         if group_id not in directory.groups:
             raise GroupNotFoundError(f"group {name!r} was deleted while it was being created")
         return directory.describe(group_id)
+
+    async def _propose(
+        self, directory: Directory, name: str, class_name: str, replicas: int
+    ) -> GroupId:
+        live, level = self._local.live(), calls_of(directory).level
+        if level < SIZES_LEVEL:
+            return await directory.create(name, class_name, replicas, sorted(live))
+        # A node that has returned with an older release cannot read the directory, so it is absent.
+        live -= {each for each, own in self._peers.older.items() if own < level}
+        absent = {each for each in directory.nodes if each in self._peers} - live
+        return await directory.place(name, class_name, replicas, sorted(live), sorted(absent))
 
     def _check_class(self, name: str, group_id: GroupId, class_name: str) -> None:
         """Raise a `ConfigError` if a new group cannot start because of its class.

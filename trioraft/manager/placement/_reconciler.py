@@ -331,7 +331,9 @@ class Reconciler:
         # A tombstone means that this node had a replica before, so it must join.
         begins = self._me in row["unbegun"] and found is None
         founders = row["founders"] if begins else None
-        await self._replicas.open_placed(key, row["class_name"], founders)
+        await self._replicas.open_placed(
+            key, row["class_name"], founders, has_begun=row["has_begun"]
+        )
         return True
 
     async def _is_removed(self, group_id: GroupId) -> bool:
