@@ -128,7 +128,7 @@ def test_an_s3_endpoint_with_an_unclosed_bracket():
 
 def test_a_group_id_with_too_many_digits():
     with pytest.raises(ConfigError):
-        _client.check_target(_client._parse_group("9" * 5000))
+        _client.check_target(_client.id_or_name("9" * 5000))
 
 
 def test_deeply_nested_files_of_the_development_cluster(tmp_path):

@@ -12,7 +12,7 @@ import trioraft
 from tests.manager.cluster import Journal
 from tests.manager.test_code_versions import shop
 from tests.manager.test_strict_groups import New, Old
-from trioraft.cli._parsers._groups import parse_size
+from trioraft.cli._arguments import id_or_name, quota_size
 from trioraft.objects import Map
 
 from .kit import run
@@ -107,7 +107,7 @@ async def test_a_quota_is_set_shown_and_removed(tmp_path):
             one, *_ = [await stack.enter_async_context(node(tmp_path, n, 1)) for n in (1, 2, 3)]
             placed = await one.create_group("2", Map)
             store, name = one.open(placed.id, Map), f"id:{placed.id}"
-            assert f"write id:2 or {name}" in (await cli(tmp_path, "quota", "2", "1kB")).err
+            assert "write id:2 or name:2" in (await cli(tmp_path, "quota", "2", "1kB")).err
             assert "only Map, Set, Queue" in (await cli(tmp_path, "quota", "id:2")).err
             assert (await cli(tmp_path, "quota", name, "1kB", "--json")).document["limit"] == 1000
             with pytest.raises(trioraft.QuotaExceededError):
@@ -115,6 +115,17 @@ async def test_a_quota_is_set_shown_and_removed(tmp_path):
             assert "has no quota" in (await cli(tmp_path, "quota", name, "none")).out
             await store.put("key", bytes(2000))
             assert (await cli(tmp_path, "upgrade")).code == 2
+            for command in ("quota", "members", "explain", "snapshot"):
+                ran = await cli(tmp_path, command, "name:2", "--json")
+                assert ran.document["group"] == placed.id
+            assert (await cli(tmp_path, "members", "0_2", "--json")).document["group"] == 2
+            for spelling in ("2", "name:2", name):
+                ran = await cli(tmp_path, "resize-group", spelling, "--replicas=3", "--json")
+                assert ran.document["name"] == "2"
+            await one.create_group("name:2", Map)
+            for deleted in ("name:2", "2"):
+                ran = await cli(tmp_path, "delete-group", "name:2", "--yes", "--json")
+                assert ran.document["name"] == deleted
 
 
 async def test_commands_accept_the_name_of_a_group_that_is_on_another_node(tmp_path):
@@ -139,13 +150,32 @@ async def test_commands_accept_the_name_of_a_group_that_is_on_another_node(tmp_p
 
 
 @pytest.mark.parametrize(
-    ("text", "expected"), [("512", 512), ("1.5GiB", 3 << 29), ("2 MB", 2_000_000), ("None", "none")]
+    ("text", "expected"),
+    [
+        ("512", 512),
+        ("1.5GiB", 3 << 29),
+        ("2 MB", 2_000_000),
+        ("None", "none"),
+        ("64Mi", 64 << 20),
+        ("off", "none"),
+    ],
 )
 def test_sizes(text, expected):
-    assert parse_size(text) == expected
+    assert quota_size(text) == expected
 
 
 @pytest.mark.parametrize("text", ["", "0", "-1", "1.5", "5M", "1,000", "1e3", "٣", "9" * 19 + "TB"])
 def test_invalid_sizes_are_rejected(text):
     with pytest.raises(argparse.ArgumentTypeError, match="is not a size"):
-        parse_size(text)
+        quota_size(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        *[("7", 7), ("id:7", 7), ("name:7", "7"), ("name:id:7", "id:7")],
+        *[(name, name) for name in ("orders", "id:x", "name:x", "2024_01")],
+    ],
+)
+def test_groups(text, expected):
+    assert id_or_name(text) == expected

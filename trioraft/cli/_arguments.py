@@ -11,10 +11,13 @@ from typing import Any, Final
 
 from .._errors import ConfigError
 from .._paths import expand_home
-from .._types import NodeId
-from ..serve import duration
+from .._types import GroupId, NodeId
+from ..serve import duration, or_off, size
+from ._defaults import NO_QUOTA
 
 _BETWEEN_PAIRS: Final = re.compile(r"[,;\s]+(?=\d+=)")
+_GROUP_ID: Final = re.compile(r"(?:id:)?([0-9]{1,640})")  # `int` accepts at least 640 digits
+_ESCAPED_NAME: Final = re.compile(r"name:((?:name:)*(?:id:)?\d+)")
 
 
 def path_text(text: str) -> str:
@@ -68,11 +71,32 @@ def utf8(text: str) -> str:
     return text
 
 
-def id_or_name(text: str) -> int | str:
-    """Parse a group. A number is always an id."""
+def id_or_name(text: str) -> GroupId | str:
+    """Parse a group: ``7`` and ``id:7`` are ids, and ``orders`` and ``name:7`` are names.
+
+    ``name:`` is a prefix only before text that needs it, because names may contain colons.
+    """
+    if found := _GROUP_ID.fullmatch(text):
+        return int(found[1])
+    return found[1] if (found := _ESCAPED_NAME.fullmatch(text)) else text
+
+
+def loose_id(name: str) -> GroupId | None:
+    """Return the id in a spelling such as ``1_000``, which counts if no group has that name."""
     with suppress(ValueError):
-        return int(text)
-    return text
+        return None if name.isascii() and name.isdecimal() else int(name)
+    return None
+
+
+def quota_size(text: str) -> int | str:
+    """Read a size as in a configuration file. The words for no limit become `NO_QUOTA`."""
+    try:
+        limit: int | None = or_off(size)(text)
+        if limit is not None and not 1 <= limit < 1 << 63:
+            raise ConfigError("it must be from 1 byte to 8 EiB")
+    except ConfigError as error:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a size, or off: {error}") from None
+    return NO_QUOTA if limit is None else limit
 
 
 def node_ids(text: str) -> list[NodeId]:

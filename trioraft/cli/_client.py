@@ -17,10 +17,10 @@ from .._errors import (
     OutcomeUnknownError,
     VersionError,
 )
-from .._types import GroupId
 from ..client import check_target, identify
 from ..replicated import Replicated
-from ._connect import is_number, open_cluster
+from ._arguments import id_or_name
+from ._connect import open_cluster
 from ._output import EXIT_UNKNOWN, EXIT_UNUSABLE, CommandError
 
 T = TypeVar("T", bound=Replicated)
@@ -56,7 +56,7 @@ async def open_object(
     The group's class may be a subclass of `kind`, which only the nodes have.
     """
     group = default if options.group is None else options.group
-    target = _parse_group(str(group))
+    target = id_or_name(str(group))
     check_target(target)
     async with open_cluster(options, patience=seconds) as cluster:
         with bounded(seconds):
@@ -79,12 +79,3 @@ async def open_object(
                 raise
             text = f"group {group} is a {name}, and this command needs a {kind.__name__}"
             raise CommandError(f"{text} ({error})", EXIT_UNUSABLE, error) from None
-
-
-def _parse_group(group: str) -> GroupId | str:
-    """A number is an id, unless it is written as ``name:7``."""
-    number = group.removeprefix("id:")
-    if is_number(number):
-        return int(number)
-    name = group.removeprefix("name:")
-    return name if name.isdecimal() else group

@@ -13,6 +13,7 @@ from .._paths import absolute_path
 from .._types import DIRECTORY, GroupId, NodeId
 from ..client import Cluster, Connection, connect as connect_cluster, connect_node
 from ..transport import QuicAddress, TcpTransportConfig, TlsConfig, check_quic, parse_address
+from ._arguments import id_or_name, loose_id
 
 _CONNECT_TIMEOUT: Final = 10.0
 """The connect timeout, in seconds, for the node that the user named."""
@@ -161,40 +162,63 @@ async def open_nodes(options: Namespace) -> AsyncIterator[Nodes]:
         yield Nodes(options, stack, first, await first.call("nodes"))
 
 
-def is_number(text: str) -> bool:
-    """Whether `text` consists of ASCII digits, and few enough for `int` to accept them."""
-    return text.isascii() and text.isdecimal() and len(text) <= 640
-
-
-async def find_group(cluster: Nodes, name: str) -> FoundGroup:
-    """Resolve a group id or name.
+async def find_group(cluster: Nodes, text: str) -> FoundGroup:
+    """Resolve a group as `id_or_name` does, except that a bare number may also be a name.
 
     Raises:
         GroupNotFoundError: there is no such group.
         ConfigError: a number is the id of one group and the name of another.
     """
-    first, number = cluster.first, name.removeprefix("id:")
-    if not is_number(number):
-        return await _look_up(first, name)
+    first, group = cluster.first, id_or_name(text)
+    if isinstance(group, str):
+        return await _look_up(first, group)
     placed = None
-    if number == name:
+    if text.isdecimal():
         with suppress(ConfigError, GroupNotFoundError):  # no placement, or no such name
-            placed = await _look_up(first, name)
+            placed = await _look_up(first, text)
     try:
-        await first.call("group", int(number))
+        await first.call("group", group)
     except GroupNotFoundError:
         if placed is None:
             raise
         return placed
-    if placed is not None and placed.id != int(number):
+    if placed is not None and placed.id != group:
         raise ConfigError(
-            f"{name} is the id of one group and the name of another: write id:{name} or"
-            f" id:{placed.id}"
+            f"{text} is the id of one group and the name of another: write id:{text} or name:{text}"
         )
-    return FoundGroup(int(number), number, [first.node_id])
+    return FoundGroup(group, str(group), [first.node_id])
+
+
+async def find_name(connection: Connection, text: str) -> str:
+    """Resolve the argument of a command that takes only named groups. A bare number is a name.
+
+    Raises:
+        GroupNotFoundError: no named group has this id.
+    """
+    group = id_or_name(text)
+    if group == text or text.isdecimal():
+        return text
+    with suppress(GroupNotFoundError):  # a group with this very name comes first
+        return str((await connection.call("find-group", text))["name"])
+    if isinstance(group, str):
+        return group
+    if (row := (await connection.call("locate-group", group))["group"]) is None:
+        raise GroupNotFoundError(f"no named group has the id {group}: run `trioraft list-groups`")
+    # NB: without a quorum the row may be outdated, and its name may belong to a newer group.
+    if (await connection.call("find-group", row["name"]))["id"] != group:
+        raise GroupNotFoundError(f"group {group} was deleted")
+    return str(row["name"])
 
 
 async def _look_up(connection: Connection, name: str) -> FoundGroup:
+    if (number := loose_id(name)) is not None:
+        with suppress(ConfigError, GroupNotFoundError):
+            return await _locate(connection, name)
+        return FoundGroup(number, name, [connection.node_id])
+    return await _locate(connection, name)
+
+
+async def _locate(connection: Connection, name: str) -> FoundGroup:
     """Look up a name, in the node's own replica of the group directory if that has no quorum."""
     try:
         row = (await connection.call("locate-group", name))["group"]
@@ -221,7 +245,7 @@ async def at_member(options: Namespace) -> AsyncIterator[tuple[Connection, Group
             yield connection, options.group
     else:
         async with open_nodes(options) as cluster:
-            group = await find_group(cluster, options.group)
+            group = await _look_up(cluster.first, options.group)
             yield await cluster.any_of(group.nodes), group.id
 
 

@@ -19,6 +19,7 @@ from ..core import Entry
 from ..manager import DIRECTORY, replay_names
 from ..storage import inspect_directory
 from ..wire import SnapshotBytesError
+from ._arguments import loose_id
 from ._node import read_groups
 from ._output import listed, progress
 
@@ -41,6 +42,10 @@ def ids_of(
         GroupNotFoundError: a name is unknown.
     """
     known = {"directory": DIRECTORY, **(names or {})}
+    groups = [
+        number if isinstance(g, str) and g not in known and (number := loose_id(g)) else g
+        for g in groups
+    ]
     for group in groups:
         if isinstance(group, str) and group not in known:
             if names is None:

@@ -38,7 +38,7 @@ from .._types import GroupId, NodeId
 from ..client import Connection
 from ..transport import check_distinct
 from ._client import bounded
-from ._connect import Report, at_member, connect
+from ._connect import Report, at_member, connect, find_name
 from ._output import (
     EXIT_OK,
     EXIT_PROBLEM,
@@ -547,6 +547,7 @@ async def create_group(options: Namespace) -> int:
 
 async def resize_group(options: Namespace) -> int:
     async with connect(options) as connection:
+        options.name = await find_name(connection, options.name)
         await connection.call("resize-group", options.name, options.replicas)
     text = f"group {options.name} will have {options.replicas} replicas after `trioraft rebalance`"
     return finish(options, {"name": options.name, "replicas": options.replicas}, [text])
@@ -556,5 +557,6 @@ async def delete_group(options: Namespace) -> int:
     if not options.yes:
         raise ConfigError(f"this removes the last copy of group {options.name!r}, too: pass --yes")
     async with connect(options) as connection:
+        options.name = await find_name(connection, options.name)
         await connection.call("delete-group", options.name)
     return finish(options, {"name": options.name}, [f"group {options.name} is deleted"])

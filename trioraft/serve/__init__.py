@@ -29,9 +29,9 @@ if bool(_typing.TYPE_CHECKING):
     from ._process import run_node as run_node
     from ._settings import Setting as Setting
     from ._sources import Override as Override, nearest_key as nearest_key
-    from ._values import duration as duration
+    from ._values import duration as duration, or_off as or_off, size as size
 
-# The CLI's parser needs `TOP_KEYS` and `duration`, and must not load a node for them.
+# The CLI's parser needs `TOP_KEYS` and `_values`, and must not load a node for them.
 _lazy.export(
     globals(),
     {
@@ -42,6 +42,6 @@ _lazy.export(
         "._process": "run_node",
         "._settings": "Setting",
         "._sources": "Override nearest_key",
-        "._values": "duration",
+        "._values": "duration or_off size",
     },
 )

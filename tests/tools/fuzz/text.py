@@ -11,8 +11,8 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from trioraft import ConfigError, WireError, _discovery
-from trioraft.cli._client import _parse_group, check_target
-from trioraft.cli._parsers._groups import parse_size
+from trioraft.cli._arguments import id_or_name, quota_size
+from trioraft.cli._client import check_target
 from trioraft.cli._s3 import find_endpoint
 from trioraft.cli._values import as_text, parse_arguments
 from trioraft.replicated.values._values import pack
@@ -112,7 +112,7 @@ def read_argument(word: str) -> None:
 
 
 def read_group(text: str) -> None:
-    check_target(_parse_group(text))
+    check_target(id_or_name(text))
 
 
 def read_address(text: str) -> None:
@@ -168,7 +168,7 @@ def targets(directory: Path) -> dict[str, Target]:
             damage_variables,
         ),
         "cli-argument": Target(ARGUMENTS, read_argument, (ConfigError, WireError), misspell),
-        "cli-size": Target(("1.5GB", "512"), parse_size, (argparse.ArgumentTypeError,), misspell),
+        "cli-size": Target(("1.5GB", "512"), quota_size, (argparse.ArgumentTypeError,), misspell),
         "cli-group": Target(("7", "id:7", "name:7"), read_group, (ConfigError,), misspell),
         "address": Target(ADDRESSES, read_address, (ConfigError,), misspell),
         "s3-endpoint": Target(("http://[::1]:9000/a",), read_endpoint, (ConfigError,), misspell),

@@ -2,20 +2,13 @@
 
 from __future__ import annotations
 
-import argparse
-import re
-from decimal import Decimal
-from typing import Final
-
 from .._arguments import (
     Once,
     PerNode,
     node_ids,
     pairs,
+    quota_size,
     seconds,
-)
-from .._defaults import (
-    NO_QUOTA,
 )
 from ._parts import (
     GROUP_HELP,
@@ -23,13 +16,6 @@ from ._parts import (
     add_online,
     group_argument,
 )
-
-_UNITS: Final = {
-    "": 1,
-    "b": 1,
-    **{f"{letter}b": 1000**power for power, letter in enumerate("kmgt", 1)},
-    **{f"{letter}ib": 1024**power for power, letter in enumerate("kmgt", 1)},
-}
 
 
 def add_commands(commands: Commands) -> None:
@@ -59,7 +45,7 @@ def _add_resize_group(commands: Commands) -> None:
         "_node:resize_group",
         "increase the replica count of a named group",
     )
-    resize.add_argument("name", metavar="NAME", help="the name of the group")
+    resize.add_argument("name", metavar="NAME", help=GROUP_HELP)
     resize.add_argument(
         "--replicas", type=int, required=True, metavar="N", help="the new number of replicas"
     )
@@ -68,7 +54,7 @@ def _add_resize_group(commands: Commands) -> None:
 def _add_delete_group(commands: Commands) -> None:
     text = "delete a named group on all nodes, including its last copy"
     delete = add_online(commands, "delete-group", "_node:delete_group", text)
-    delete.add_argument("name", metavar="NAME", help="the name of the group")
+    delete.add_argument("name", metavar="NAME", help=GROUP_HELP)
     delete.add_argument("--yes", action="store_true", help="confirm that its data will be lost")
 
 
@@ -158,19 +144,5 @@ def _add_quota(commands: Commands) -> None:
     )
     parser.add_argument("name", metavar="NAME", help=GROUP_HELP)
     parser.add_argument(
-        "size", metavar="SIZE", nargs="?", type=parse_size, help="500MB, 2GiB, or none"
-    )
-
-
-def parse_size(text: str) -> int | str:
-    """Read ``512MiB``, ``1.5GB``, a number of bytes, or `NO_QUOTA`."""
-    if text.lower() == NO_QUOTA:
-        return NO_QUOTA
-    found = re.fullmatch(r"([0-9]{1,19}(?:\.[0-9]{1,9})?) ?([a-z]*)", text.strip().lower())
-    if found is not None and found[2] in _UNITS:
-        count = Decimal(found[1]) * _UNITS[found[2]]
-        if 1 <= count < 1 << 63 and (found[2] not in {"", "b"} or "." not in found[1]):
-            return int(count)
-    raise argparse.ArgumentTypeError(
-        f"{text!r} is not a size: write a number of bytes, 500MB, 2GiB, or {NO_QUOTA}"
+        "size", metavar="SIZE", nargs="?", type=quota_size, help="500MB, 2GiB, or none"
     )
