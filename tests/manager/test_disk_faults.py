@@ -29,8 +29,8 @@ async def test_ST_6_a_node_with_a_full_disk_yields_leadership_and_resumes_with_s
             leader = await cluster.leader(1)
             assert await leader.group().propose("before") == 1
             fill(leader)
-            with trio.move_on_after(1):
-                await propose_until_done(lambda: leader.group().propose("meanwhile"))
+            with pytest.raises(trioraft.OutcomeUnknownError):
+                await leader.group().propose("meanwhile")
             others = set(cluster.node_ids) - {leader.node_id}
             successor = await cluster.leader(1, among=others)
             assert not leader.group().is_leader
@@ -58,8 +58,9 @@ async def test_ST_6_acknowledged_writes_survive_a_restart_after_a_full_disk(
             assert await leader.group().propose("x") == 1
             for node in cluster.nodes.values():
                 fill(node)
-            with trio.move_on_after(3):
-                await propose_until_done(lambda: leader.group().propose("y"), 60)
+            with pytest.raises(trioraft.OutcomeUnknownError):
+                await leader.group().propose("y")
+            await trio.sleep(3)
             await cluster.crash(*cluster.node_ids)
             for node in cluster.nodes.values():
                 node.disk.capacity = None

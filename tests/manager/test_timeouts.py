@@ -134,8 +134,7 @@ async def test_calls_report_a_full_disk_on_the_leader(
                 assert await node.group().propose("y") > 0, "another node leads, and is asked"
             for node in cluster.nodes.values():
                 node.disk.capacity = 0
-            with trio.move_on_after(2):
-                await other.group().propose("z")
+            assert isinstance(await fail(lambda: other.group().propose("z")), OutcomeUnknownError)
             await eventually(lambda: not any(node.group().is_leader for node in cluster.running()))
             error = await fail(lambda: other.group().propose("late"))
             assert type(error) is NotLeaderError

@@ -836,6 +836,12 @@ class Applier:
             *((0, question) for question in self.queries.questions.take_overdue(limit)),
         ]
 
+    def take_readers_after(self, index: Index) -> list[Token]:
+        """Remove and return the callers that wait for a later index, except those that are exempt
+        from the request timeout.
+        """
+        return self._waiting.take_bounded_after(index)
+
     @property
     def has_callers(self) -> bool:
         """Whether any waiting caller is subject to the request timeout."""

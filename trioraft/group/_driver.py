@@ -544,7 +544,7 @@ class Driver:
         """Run one step, which may raise."""
         core, applier = self.core, self.applier
         self.host.counters.turns += 1
-        wakes_parts = self.inbox.wakes_parts
+        wakes_parts, had_space = self.inbox.wakes_parts, core.has_space
         events = self.inbox.take()
         behind = core.log.last_index - applier.applied_index
         if self._is_holding or len(events) + behind > UNAPPLIED_MIN:
@@ -558,6 +558,8 @@ class Driver:
         self._stepper.finish()
         if applier.queue or not self._due_at:
             applier.work(self)
+        if had_space and not core.has_space:
+            self.patience.disk_filled()
         self._end_step(now)
 
     def _end_step(self, now: Millis) -> None:

@@ -11,6 +11,7 @@ therefore either this node, or a node that
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 from weakref import WeakSet
@@ -330,6 +331,22 @@ class RequestTimeouts:
             if token.begun <= limit:  # a forwarded request, which would otherwise get no response
                 cause = why_not_changed(self._core, self._host.now()) or "not complete yet"
                 token.fail(OutcomeUnknownError(f"in progress for {self._seconds:g} s: {cause}"))
+
+    def disk_filled(self) -> None:
+        """Fail the callers that need an entry which this replica cannot apply until its disk has
+        space again. Another node is about to lead, and they can retry there.
+        """
+        core, applier, now = self._core, self._applier, trio.current_time()
+        last = min(core.commit_index, core.log.persisted_index)
+        reason = f"the disk of node {self._host.node_id} is full"
+        outcomes = OutcomeResolver(core, applier)
+        for at, token in self._proposals.take_overdue(math.inf, now):
+            if at.index <= last:
+                self._proposals.add(token, at)
+            else:
+                token.fail(outcomes.unknown(reason, at.index, at.term))
+        for reader in applier.take_readers_after(last):
+            reader.fail(BusyError(f"{reason}: retry at the next leader"))
 
     # --- reasons ----------------------------------------------------------------------------------
 

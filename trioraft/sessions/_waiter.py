@@ -292,6 +292,19 @@ class IndexWaiters:
             self.forget(token)
         return overdue
 
+    def take_bounded_after(self, index: Index) -> list[Token]:
+        """Remove and return the callers that wait for a later index and are subject to the request
+        timeout.
+        """
+        taken = [
+            token
+            for awaited, _, token in self._heap
+            if awaited > index and token in self.present and token.begun < math.inf
+        ]
+        for token in taken:
+            self.forget(token)
+        return taken
+
     @property
     def are_bounded(self) -> bool:
         """Whether any caller is subject to the request timeout."""
