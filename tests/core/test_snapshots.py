@@ -350,7 +350,7 @@ def test_a_lagging_follower_is_served_from_disk_within_its_window() -> None:
     assert ready.loads == ()
     accept(leader, N3, 3)
     (load,) = turns.take().loads
-    assert (load.first, load.last) == (4, 6)
+    assert (load.first, load.last) == (4, 9), "as many appends as the window has room for"
     loaded(leader, load, [1, 1])
     (load,) = turns.take().loads
     assert (load.first, load.last) == (6, 8)
@@ -360,6 +360,52 @@ def test_a_lagging_follower_is_served_from_disk_within_its_window() -> None:
     accept(leader, N3, 8)
     (load,) = turns.take().loads
     assert (load.first, load.last) == (9, 10)
+
+
+def catching_up(config: GroupConfig) -> tuple[Raft, Turns, LoadEntries]:
+    """Return a leader with 100 entries on disk, and its load for n3, which has accepted entry 1."""
+    config = attrs.evolve(config, log_memory_bytes_max=1)
+    leader, turns = make_leader(log=[1] * 99, liveness=LIVE, config=config, is_settled=False)
+    turns.settle(0)
+    accept(leader, N2, 100)
+    turns.settle(0)
+    leader.step(AppendEntriesReply(N3, N1, 2, match=0, rejected=99, hint=NOTHING), 0)
+    loaded(leader, *turns.take().loads, [1])
+    turns.take()
+    accept(leader, N3, 1)
+    (load,) = turns.take().loads
+    return leader, turns, load
+
+
+@pytest.mark.parametrize(
+    ("limits", "appends"),
+    [({}, 8), ({"window_messages": 3}, 3), ({"window_bytes": 550}, 5), ({"window_bytes": 50}, 1)],
+)
+def test_a_load_covers_the_appends_that_fit_the_window(
+    limits: dict[str, int], appends: int
+) -> None:
+    *_, load = catching_up(GroupConfig(append_bytes_max=100, append_entries_max=4, **limits))
+    assert load == LoadEntries(3, 2, 1 + 4 * appends, 100 * appends)
+
+
+@pytest.mark.parametrize(
+    ("window_messages", "expected"),
+    [(64, [[2, 3], [4], [5], [6, 7, 8, 9], [10]]), (3, [[2, 3], [4], [5]])],
+)
+def test_a_load_is_sent_in_appends_within_the_limits(
+    window_messages: int, expected: list[list[int]]
+) -> None:
+    leader, turns, load = catching_up(
+        GroupConfig(append_bytes_max=100, append_entries_max=4, window_messages=window_messages)
+    )
+    sizes = enumerate([40, 60, 1, 150, 0, 0, 0, 0, 0], load.first)
+    entries = tuple(Entry(index, 1, EntryKind.COMMAND, bytes(size)) for index, size in sizes)
+    leader.step(EntriesLoaded(load, entries), 0)
+    appends = [each for each in turns.take().messages if isinstance(each, AppendEntries)]
+    assert [[entry.index for entry in each.entries] for each in appends] == expected
+    assert [each.previous for each in appends] == [EntryId(1, each[0] - 1) for each in expected]
+    progress = leader.state.members[3]  # type: ignore[union-attr]  # it leads
+    assert (progress.next, progress.window.bytes) == (expected[-1][-1] + 1, 251)
 
 
 def test_nothing_is_loaded_for_members_that_are_down() -> None:

@@ -26,11 +26,12 @@ from tests.storage.kit import (
     wal,
 )
 from trioraft._errors import CorruptLogError, StorageError
-from trioraft._types import EntryId
+from trioraft._types import EntryId, GroupKey
 from trioraft.core import Entry, LoadEntries
-from trioraft.storage import DiskCall, SimulatedDisk, _group_log as log_reader_module
+from trioraft.storage import DiskCall, SimulatedDisk, WalStorage, _group_log as log_reader_module
 from trioraft.storage._committer import SyncPoint
 from trioraft.storage._group_log import READ_BYTES_MAX
+from trioraft.storage._read_pacer import INLINE_READS_MAX, RECORD_WORK, SHARED_WORK
 from trioraft.storage._segment import encode_rewritten
 from trioraft.testing.storage_suite._parts import entry
 
@@ -44,6 +45,10 @@ def disk() -> SimulatedDisk:
 
 async def load(group: Group, first: int, last: int, bytes_max: int = EVERYTHING) -> list[str]:
     return [str(found) for found in await group.log.read(LoadEntries(None, first, last, bytes_max))]
+
+
+async def bypass_cache(call: DiskCall) -> None:
+    """A simulated disk with a hook has no page cache."""
 
 
 def ids(low: int, high: int, term: int = 1) -> list[str]:
@@ -131,6 +136,7 @@ async def test_nearby_entries_are_fetched_in_one_read(disk: SimulatedDisk) -> No
                 *entries(G2, index, index + 1, payload=bytes(40_000 if index == 20 else 10))
             )
         disk.calls.clear()
+        disk.hook = bypass_cache
         assert await load(one, 1, 19) == ids(1, 20)
         assert disk.calls == {"open": 1, "read": 1}
         assert await load(one, 2, 30) == ids(2, 31)
@@ -146,7 +152,7 @@ async def test_a_small_piece_of_a_large_write_reads_little(disk: SimulatedDisk) 
         group = await start_group(storage, G1)
         await group.write_and_wait(*entries(G1, 1, 101, payload=bytes(20_000)))
         mount = storage._opened().reader._disk
-        read = mount.read
+        read, disk.hook = mount.read, bypass_cache
 
         async def measured(file: object, offset: int, size: int) -> bytes:
             sizes.append(size)
@@ -157,6 +163,72 @@ async def test_a_small_piece_of_a_large_write_reads_little(disk: SimulatedDisk) 
             assert await load(group, first, 100, bytes_max=20_000) == ids(first, first + 1)
     assert len(sizes) == 3
     assert max(sizes) <= 300_000
+
+
+async def passes_to_load(*groups: Group, last: int) -> int:
+    """Load the logs of all groups concurrently, and count the passes of the event loop."""
+    passes, pending = 0, len(groups)
+
+    async def load_all(group: Group) -> None:
+        nonlocal pending
+        assert await load(group, 1, last) == ids(1, last + 1)
+        pending -= 1
+
+    async with trio.open_nursery() as nursery:
+        for group in groups:
+            nursery.start_soon(load_all, group)
+        while pending:
+            passes += 1
+            await trio.lowlevel.checkpoint()
+    return passes
+
+
+async def groups_with(storage: WalStorage, groups: int, last: int, size: int) -> list[Group]:
+    started = [await start_group(storage, GroupKey(number + 1)) for number in range(groups)]
+    for group in started:
+        for first in range(1, last, 100):
+            await group.write_and_wait(*entries(group.key, first, first + 100, payload=bytes(size)))
+        await load(group, 1, 1)  # opens the file
+    return started
+
+
+async def test_a_lone_read_of_two_megabytes_takes_few_passes_and_no_thread(
+    disk: SimulatedDisk,
+) -> None:
+    async with serving(storage := wal(disk.mount())):
+        groups = await groups_with(storage, 1, 500, 4096)
+        disk.calls.clear()
+        assert await passes_to_load(*groups, last=500) <= 4
+        assert not disk.calls
+
+
+async def test_concurrent_reads_share_the_work_of_a_pass(disk: SimulatedDisk) -> None:
+    last = 2 * SHARED_WORK // RECORD_WORK // 100 * 100
+    async with serving(storage := wal(disk.mount())):
+        groups = await groups_with(storage, INLINE_READS_MAX, last, 1)
+        together = await passes_to_load(*groups, last=last)
+        assert 2 * INLINE_READS_MAX - 1 <= together <= 2 * INLINE_READS_MAX + 4
+        assert await passes_to_load(groups[0], last=last) <= 5, "the shares were given back"
+
+
+async def test_many_concurrent_reads_go_through_the_disk_threads(disk: SimulatedDisk) -> None:
+    async with serving(storage := wal(disk.mount())):
+        groups = await groups_with(storage, 20, 100, 1)
+        disk.calls.clear()
+        await passes_to_load(*groups, last=100)
+        assert disk.calls == {"read": 20}
+
+
+async def test_a_read_continues_beyond_the_extents_of_one_plan(
+    disk: SimulatedDisk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log_reader_module, "PLAN_EXTENTS_MAX", 2)
+    async with serving(storage := wal(disk.mount())):
+        (group,) = await groups_with(storage, 1, 500, 1)
+        disk.calls.clear()
+        disk.hook = bypass_cache
+        assert await load(group, 1, 500) == ids(1, 501)
+        assert disk.calls == {"read": 3}
 
 
 async def test_read_at_once_declines_widely_scattered_entries(disk: SimulatedDisk) -> None:

@@ -10,13 +10,15 @@
 - A member on which callers are waiting asks to be notified immediately (`CommitRequest`).
 - A leader steps down without an active quorum (CheckQuorum, dissertation 6.2). A member is active
   if it has recently sent a message, or if it is attached and its node is live.
-- Evicted entries are read from disk (`LoadEntries`) before they are sent.
+- Evicted entries are read from disk (`LoadEntries`), several appends at a time, and then sent.
 
 `_progress` has the per-member state and the retransmission rules.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from itertools import accumulate
 from operator import itemgetter
 from typing import Final, TypeAlias
 
@@ -50,6 +52,9 @@ _new: Final = tuple.__new__
 """Builds a named tuple twice as fast as calling its class."""
 
 _PROBE: Final = ProgressState.PROBE  # NB: saves an enum lookup per response
+
+LOAD_APPENDS_MAX: Final = 8
+"""The most appends whose entries are loaded at once."""
 
 # Proposals
 
@@ -150,11 +155,17 @@ def _fetch(replica: Replica, progress: Progress, now: Millis) -> None:
             # transfer. It may also have more entries than this leader assumes.
             progress.probe_at_end()
     elif node_id not in replica.loading:
+        # A load takes several passes of the event loop, and a busy leader appends in each of them.
+        # With one append per load, the member would never catch up.
+        window, count = progress.window, 1
+        if progress.state is ProgressState.REPLICATE:
+            fitting = (config.window_bytes - window.bytes) // config.append_bytes_max
+            count = max(1, min(fitting, window.count_max - window.count, LOAD_APPENDS_MAX))
         replica.load(
             node_id,
             progress.next,
-            min(log.evicted_index, progress.next + config.append_entries_max - 1),
-            config.append_bytes_max,
+            min(log.evicted_index, progress.next + count * config.append_entries_max - 1),
+            count * config.append_bytes_max,
         )
 
 
@@ -493,8 +504,7 @@ def _send_loaded(replica: Replica, state: Leader, event: EntriesLoaded, now: Mil
     ):
         replica.drop("late load")
     elif entries:
-        size = sum(len(entry.payload) for entry in entries)
-        send_append(replica, progress, (_before(log, load.first), entries, size), now)
+        _send_in_appends(replica, progress, entries, now)
     elif load.first <= replica.snapshot.index:
         # Storage has already compacted these entries; it may be ahead of the core in that.
         send_snapshot(replica, progress)
@@ -504,6 +514,20 @@ def _send_loaded(replica: Replica, state: Leader, event: EntriesLoaded, now: Mil
             f"entry {wanted} is in the log after the snapshot {replica.snapshot}, but its disk"
             " does not have it"
         )
+
+
+def _send_in_appends(
+    replica: Replica, progress: Progress, entries: tuple[Entry, ...], now: Millis
+) -> None:
+    """Send a member's next entries in appends within the size limits, until its window is full."""
+    config, low = replica.config, 0
+    totals = [0, *accumulate(len(entry.payload) for entry in entries)]
+    while low < len(entries) and not progress.is_paused:
+        fitting = bisect_right(totals, totals[low] + config.append_bytes_max) - 1
+        high = max(low + 1, min(fitting, low + config.append_entries_max))
+        previous, size = _before(replica.log, entries[low].index), totals[high] - totals[low]
+        send_append(replica, progress, (previous, entries[low:high], size), now)
+        low = high
 
 
 def on_trim_memory(replica: Replica, state: RoleState, event: TrimMemory, now: Millis) -> None:

@@ -71,6 +71,7 @@ from ._problems import Trouble, explain as explain_problem, find_trouble
 from ._replay import ReplayCheck, replays_user_code
 from ._requests import Requests
 from ._retries import Retries
+from ._scheduler import LARGE_LOADS_MAX
 from ._startup import find_start
 from ._state_check import StateCheck
 from ._status import GroupStatus, describe
@@ -810,12 +811,28 @@ class Driver:
 
     async def _load(self, load: LoadEntries) -> None:
         try:
-            entries = await self.log.read(load)
+            entries = await self._read(load)
         except Exception as error:  # noqa: BLE001  # a log error, or no thread could start
             self.inbox.storage_failed(error)
         else:
             self.host.counters.entries_loaded += len(entries)
             self.inbox.put_completion(EntriesLoaded(load, entries))
+
+    async def _read(self, load: LoadEntries) -> tuple[Entry, ...]:
+        """Read the entries of `load`, or only its first append if other large loads are running."""
+        scheduler, config = self.host.scheduler, self.core.config
+        if load.reader is None or load.bytes_max <= config.append_bytes_max:
+            return await self.log.read(load)
+        if scheduler.large_loads >= LARGE_LOADS_MAX:
+            last = min(load.last, load.first + config.append_entries_max - 1)
+            return await self.log.read(
+                LoadEntries(load.reader, load.first, last, config.append_bytes_max)
+            )
+        scheduler.large_loads += 1
+        try:
+            return await self.log.read(load)
+        finally:
+            scheduler.large_loads -= 1
 
     def send_snapshot(self, request: SendSnapshot) -> None:
         self.sender.send(request)

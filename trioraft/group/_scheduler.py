@@ -36,6 +36,11 @@ BURST_SECONDS: Final = 1e-4
 handles all of them in one step.
 """
 
+LARGE_LOADS_MAX: Final = 2
+"""How many loads of several appends may run at once. Further ones read a single append, so that
+memory does not grow when thousands of groups catch up, and none of them waits for another.
+"""
+
 
 class MessageBatcher(Protocol):
     """Batches the outgoing messages of a pass or a delivery."""
@@ -60,6 +65,8 @@ class GroupScheduler:
         """When the last delivery started."""
         self.end = 0.0
         """The `perf_counter` time until which input may be handled inline; 0 outside a delivery."""
+        self.large_loads = 0
+        """The node's loads of several appends that are in progress."""
 
     def wake(self, turn: Callable[[Millis], None]) -> None:
         """Schedule one call of `turn` with the current time. It must not raise an `Exception`."""

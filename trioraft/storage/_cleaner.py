@@ -42,6 +42,7 @@ from ._group_log import LogReader
 from ._group_metadata import Extent, GroupMetadata, SegmentFileRange
 from ._log_file import LogFile
 from ._metadata_index import MetadataIndex
+from ._read_pacer import ReadPacer
 from ._segment import encode_rewritten, encode_segment_file
 
 SEGMENT_FILE_BYTES_MIN = 1 << 20
@@ -380,13 +381,14 @@ class EntryMover:
         self, metadata: GroupMetadata, key: GroupKey, first: Index, last: Index
     ) -> list[Entry]:
         """Read one chunk of entries. Return [] if they are no longer in log files."""
+        await trio.lowlevel.checkpoint()
         extents = extents_of(metadata, first, last)
         if not extents:
             return []
+        size = sum(extent.length for extent in extents)
         try:
-            return await self._reader.read(
-                key, extents, metadata.outline.at, sum(extent.length for extent in extents)
-            )
+            with ReadPacer(self._reader.budget) as pacer:
+                return await self._reader.read(key, extents, metadata.outline.at, size, pacer)
         except StorageError:
             # The entries may have been compacted or replaced during the read. If not, the error is
             # real.

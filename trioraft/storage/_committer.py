@@ -48,6 +48,7 @@ from ._disk_wrappers import HungError, Shutdown
 from ._group_metadata import Tombstone
 from ._log_file import LogFile, WrittenBatch
 from ._metadata_index import BatchBody, MetadataIndex
+from ._read_pacer import ReadBudget
 from ._segment import encode_end_of_checkpoint
 
 CHECKPOINT_BATCH_BYTES = 1 << 20
@@ -115,6 +116,7 @@ class SharedLogState:
         self.write_slots = nullcontext() if write_slots is None else write_slots
         self.stretch: AbstractContextManager[object] = nullcontext()
         """Entered around the `WriteListener.persisted` calls of each batch."""
+        self.read_budget = ReadBudget()
         self.committers: list[Committer] = []
         self.listeners: dict[GroupId, WriteListener] = {}
         self.failure: StorageError | None = None

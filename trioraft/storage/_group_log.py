@@ -35,6 +35,7 @@ from ._group_files import GroupDirectories, GroupDirectory
 from ._group_metadata import Extent, GroupMetadata, SegmentFileRange
 from ._log_file import MISSING
 from ._metadata_index import MetadataIndex
+from ._read_pacer import ReadBudget, ReadPacer
 from ._segment import WRITE_BYTES_MAX, encode_compacted, encode_write
 
 
@@ -57,8 +58,11 @@ FILES_OPEN_MAX = 8
 GAP_BYTES_MAX = 32 << 10
 READ_BYTES_MAX = 1 << 20
 
-# Yield to other tasks after decoding this much, which takes about a millisecond for small records.
-DECODED_BYTES_PER_YIELD = 32 << 10
+# `read_at_once` decodes at most this much, which takes about a millisecond for small records.
+AT_ONCE_BYTES_MAX = 32 << 10
+
+# Planning a read does not yield, and a group with one client has an extent per entry.
+PLAN_EXTENTS_MAX = 1024
 
 
 @attrs.define(eq=False)
@@ -79,8 +83,11 @@ class LogReader:
     corrupt or overwritten record is never returned.
     """
 
-    def __init__(self, disk: Disk, metadata_index: MetadataIndex) -> None:
+    def __init__(
+        self, disk: Disk, metadata_index: MetadataIndex, budget: ReadBudget | None = None
+    ) -> None:
         self._disk, self._metadata_index = disk, metadata_index
+        self.budget = budget or ReadBudget()
         self.files_open_max = FILES_OPEN_MAX
         self._open: OrderedDict[int, _OpenFile] = OrderedDict()
 
@@ -90,9 +97,10 @@ class LogReader:
         extents: Sequence[Extent],
         term_of: Callable[[Index], Term],
         bytes_max: int,
+        pacer: ReadPacer,
     ) -> list[Entry]:
         """Read the entries of these extents in order: as many as fit in `bytes_max` bytes of
-        payload, and at least one.
+        payload, and at least one. Not a checkpoint if they are in the page cache.
 
         Args:
             term_of: returns the expected term for an index.
@@ -104,9 +112,10 @@ class LogReader:
         """
         found: list[Entry] = []
         for close in _close_together(extents):
-            data = await self._read_bytes(close)
-            opened = 0
+            data = await self._read_bytes(close, pacer)
             for extent in close:
+                # An extent costs about as much as two more records.
+                await pacer.admit(extent.length, extent.last - extent.first + 3)
                 entries = self._open_extent(
                     key, extent, data, extent.offset - close[0].offset, term_of
                 )
@@ -115,10 +124,6 @@ class LogReader:
                     if found and bytes_max < 0:
                         return found
                     found.append(entry)
-                opened += extent.length
-                if opened >= DECODED_BYTES_PER_YIELD:
-                    opened = 0
-                    await trio.lowlevel.checkpoint()
         return found
 
     def read_at_once(
@@ -183,13 +188,17 @@ class LogReader:
     def _corruption_error(self, extent: Extent, text: str) -> CorruptLogError:
         return CorruptLogError(self._metadata_index.files.path_of(extent.file), extent.offset, text)
 
-    async def _read_bytes(self, extents: Sequence[Extent]) -> bytes:
+    async def _read_bytes(self, extents: Sequence[Extent], pacer: ReadPacer) -> bytes:
         first, last = extents[0], extents[-1]
+        size = last.offset + last.length - first.offset
         try:
             async with self._opened(first.file) as file:
-                return await self._disk.read(
-                    file, first.offset, last.offset + last.length - first.offset
-                )
+                # A thread call takes several passes of a busy event loop, so try the cache first.
+                if size <= READ_BYTES_MAX and pacer.may_read_inline:
+                    await pacer.admit(size // 4, 8)  # a copy and a system call
+                    if (data := self._disk.read_at_once(file, first.offset, size)) is not None:
+                        return data
+                return await self._disk.read(file, first.offset, size)
         except FileNotFoundError:
             raise self._corruption_error(first, MISSING) from None
         except OSError as error:
@@ -333,18 +342,19 @@ class GroupLog(LogStorage):
     # -- reading -----------------------------------------------------------------------------------
 
     async def read(self, load: LoadEntries) -> tuple[Entry, ...]:
-        await trio.lowlevel.checkpoint()
         found: list[Entry] = []
         room, has_room = load.bytes_max, True
-        while has_room and (not found or found[-1].index < load.last):
-            piece, has_room = await self._read_piece(
-                found[-1].index + 1 if found else load.first, load.last, max(room, 0)
-            )
-            if not piece or (found and len(piece[0].payload) > room):
-                break
-            found += piece
-            room -= sum(len(entry.payload) for entry in piece)
-            has_room = has_room and room >= 0
+        with ReadPacer(self.reader.budget) as pacer:
+            await trio.lowlevel.checkpoint()  # reads that start together now know of each other
+            while has_room and (not found or found[-1].index < load.last):
+                piece, has_room = await self._read_piece(
+                    found[-1].index + 1 if found else load.first, load.last, max(room, 0), pacer
+                )
+                if not piece or (found and len(piece[0].payload) > room):
+                    break
+                found += piece
+                room -= sum(len(entry.payload) for entry in piece)
+                has_room = has_room and room >= 0
         metadata = self._metadata()
         while found and not metadata.still_has(found[-1].id):
             found.pop()
@@ -352,17 +362,18 @@ class GroupLog(LogStorage):
 
     def read_at_once(self, load: LoadEntries) -> tuple[Entry, ...] | None:
         try:
-            plan = self._plan(load.first, load.last, load.bytes_max)
+            bytes_max = min(load.bytes_max, AT_ONCE_BYTES_MAX)
+            plan = self._plan(load.first, load.last, bytes_max)
             extents = [location for location in plan if isinstance(location, Extent)]
             size = sum(extent.length for extent in extents)
-            if not 0 < size <= min(load.bytes_max, DECODED_BYTES_PER_YIELD):
+            if not 0 < size <= bytes_max:
                 return None
             return self.reader.read_at_once(self.key, extents, self._metadata().outline.at)
         except StorageError:
             return None
 
     async def _read_piece(
-        self, first: Index, last: Index, bytes_max: int
+        self, first: Index, last: Index, bytes_max: int, pacer: ReadPacer
     ) -> tuple[Sequence[Entry], bool]:
         """Read entries from one segment file, or from several extents of log files.
 
@@ -371,7 +382,7 @@ class GroupLog(LogStorage):
         """
         while plan := self._plan(first, last, bytes_max):
             try:
-                entries = await self._read_locations(plan, bytes_max)
+                entries = await self._read_locations(plan, bytes_max, pacer)
             except StorageError:
                 # The entries may have been moved, compacted or replaced during the read. If their
                 # locations are unchanged, the error is real.
@@ -397,24 +408,25 @@ class GroupLog(LogStorage):
                     first=max(location.first, first), last=min(location.last, last)
                 )
             plan.append(location)
-            if isinstance(location, SegmentFileRange):
+            if isinstance(location, SegmentFileRange) or len(plan) == PLAN_EXTENTS_MAX:
                 break
             size += location.length - RECORD_HEADER_SIZE * (location.last - location.first + 1)
         return plan
 
     async def _read_locations(
-        self, plan: list[Extent | SegmentFileRange], bytes_max: int
+        self, plan: list[Extent | SegmentFileRange], bytes_max: int, pacer: ReadPacer
     ) -> Sequence[Entry]:
         if isinstance(plan[0], SegmentFileRange):
-            return await self._read_segment_files(plan[0], bytes_max)
+            return await self._read_segment_files(plan[0], bytes_max, pacer)
         extents = [location for location in plan if isinstance(location, Extent)]
-        return await self.reader.read(self.key, extents, self._metadata().outline.at, bytes_max)
+        term_of = self._metadata().outline.at
+        return await self.reader.read(self.key, extents, term_of, bytes_max, pacer)
 
     async def _read_segment_files(
-        self, location: SegmentFileRange, bytes_max: int
+        self, location: SegmentFileRange, bytes_max: int, pacer: ReadPacer
     ) -> Sequence[Entry]:
         files = self.directory.segment_files
-        entries = await files.read(location, location.first, location.last, bytes_max)
+        entries = await files.read(location, location.first, location.last, bytes_max, pacer)
         terms = self._metadata().outline
         for entry in entries:
             if entry.term != terms.at(entry.index):

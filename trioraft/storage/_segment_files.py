@@ -37,6 +37,7 @@ from ..wire import RECORD_HEADER_SIZE, open_record
 from ._disk import DiskFile
 from ._folder import Folder, NewFile, translated
 from ._group_metadata import SegmentFileRange
+from ._read_pacer import ReadPacer
 
 LOGS_DIRECTORY = "logs"
 SEGMENT_FILE_VERSION = 1
@@ -56,6 +57,8 @@ _LENGTH: Final = struct.Struct("<4xI")
 INDEX_STRIDE: Final = 32 << 10
 TABLE_BYTES_MAX: Final = 16 << 20
 READ_BYTES: Final = 64 << 10
+READ_BYTES_MAX: Final = 1 << 20
+"""The bounds of the read-ahead, which follows the size of the request."""
 
 _NAME = re.compile(r"([1-9][0-9]{0,19})\.log\Z")
 
@@ -265,7 +268,12 @@ class SegmentFiles:
                 await self.folder.remove(name)
 
     async def read(
-        self, location: SegmentFileRange, first: Index, last: Index, bytes_max: int
+        self,
+        location: SegmentFileRange,
+        first: Index,
+        last: Index,
+        bytes_max: int,
+        pacer: ReadPacer | None = None,
     ) -> tuple[Entry, ...]:
         """Read the entries from `first` to `last`: as many as fit in `bytes_max`, and at least one.
 
@@ -290,21 +298,29 @@ class SegmentFiles:
                 ) from None
             raise
         try:
-            return await self._read(file, location, first, last, bytes_max)
+            return await self._read(file, location, first, last, bytes_max, pacer or ReadPacer())
         finally:
             self.folder.disk.close(file)
 
     async def _read(
-        self, file: DiskFile, location: SegmentFileRange, first: Index, last: Index, bytes_max: int
+        self,
+        file: DiskFile,
+        location: SegmentFileRange,
+        first: Index,
+        last: Index,
+        bytes_max: int,
+        pacer: ReadPacer,
     ) -> tuple[Entry, ...]:
         header = decode_segment_file_header(await self.folder.read(file, 0, HEADER_SIZE), file.path)
         await self._check(file, header, location)
         index, offset = await self._find_offset(file, header, first)
         end = HEADER_SIZE + header.records_bytes
         found: list[Entry] = []
-        reader = _RecordReader(self, file, offset, end)
+        ahead = min(READ_BYTES + bytes_max, READ_BYTES_MAX)
+        reader = _RecordReader(self, file, offset, end, ahead)
         for expected in range(index, last + 1):
             entry = await reader.take(expected)
+            await pacer.admit(len(entry.record), 2)  # twice as slow as a run of records
             if expected < first:
                 continue
             bytes_max -= len(entry.record)
@@ -374,6 +390,8 @@ class _RecordReader:
     """The file offset of `data`."""
     end: int
     """The file offset at which the records end."""
+    ahead: int
+    """How many bytes to read at a time."""
     data: bytes = b""
     position: int = 0
     """The position of the next record in `data`."""
@@ -407,7 +425,7 @@ class _RecordReader:
         if at + size > self.end:
             raise CorruptLogError(self.file.path, at, "the file ends inside a record")
         more = await self.files.folder.read(
-            self.file, at + have, min(max(size - have, READ_BYTES), self.end - at - have)
+            self.file, at + have, min(max(size - have, self.ahead), self.end - at - have)
         )
         self.data, self.offset, self.position = self.data[self.position :] + more, at, 0
         if len(self.data) < size:

@@ -98,7 +98,7 @@ class WriteAheadLog:
             make_identity=lambda: random_bytes(IDENTITY_BYTES),
             record_end=record_end,
         )
-        self.reader = LogReader(disk.unbounded, self.metadata_index)
+        self.reader = LogReader(disk.unbounded, self.metadata_index, shared.read_budget)
         if only is not None:
             # With one log per group, caching open files would exhaust the descriptors.
             self.reader.files_open_max = 0
