@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from typing import Any
 
 import pytest
@@ -15,6 +15,7 @@ import trio
 import trioraft
 from tests.manager.cluster import Cluster, Journal, propose_until_done
 from tests.web.browser import Browser, open_browser
+from trioraft import OutcomeUnknownError
 
 WITHIN = 3.0
 """The page must report a fault within this many seconds."""
@@ -57,7 +58,9 @@ async def full_disk(cluster: Cluster) -> AsyncIterator[None]:
     node = cluster.nodes[1]
     node.disk.capacity = 0
     with trio.move_on_after(0.5):
-        await propose_until_done(lambda: node.group().propose("too much"))
+        with suppress(OutcomeUnknownError):  # if the node leads
+            await propose_until_done(lambda: node.group().propose("too much"))
+        await trio.sleep_forever()
     yield
     node.disk.capacity = None
 

@@ -20,7 +20,6 @@ from tests.manager.cluster import (
     Journal,
     SimNode,
     eventually,
-    propose_until_done,
     running_cluster,
 )
 from trioraft.group import Driver, Trouble, Waiter, driver_of
@@ -84,8 +83,8 @@ async def test_a_full_disk(virtual_time: None) -> None:
     async with running_cluster() as cluster:
         leader = await cluster.leader()
         leader.disk.capacity = 0
-        with trio.move_on_after(1):
-            await propose_until_done(lambda: leader.group().propose("x"))
+        with pytest.raises(trioraft.OutcomeUnknownError):
+            await leader.group().propose("x")
         await is_named(leader, f"The disk of node {leader.node_id} is full", "Free some space")
         leader.disk.capacity = None
         await is_well(leader)
