@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from importlib.util import find_spec
@@ -19,6 +20,7 @@ import trio
 
 import trioraft
 from tests import progress
+from tests.cli.faulty_bucket import Bucket, Request, open_bucket
 from tests.cli.kit import Ran, run
 from trioraft import ConfigError, StorageError
 from trioraft.cli import _s3
@@ -49,6 +51,7 @@ def environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Non
         (tmp_path / "tmp").mkdir()
         monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
         monkeypatch.setattr(_s3, "_RETRIES", 0)
+        monkeypatch.setattr(_s3, "_RETRY_SECONDS", 0)
         yield
 
 
@@ -200,3 +203,90 @@ def test_the_environment_is_checked() -> None:
     with pytest.raises(ConfigError, match="without a user or password") as error:
         _s3.find_endpoint({"AWS_ENDPOINT_URL": f"http://a:{SECRET}@127.0.0.1"})
     assert SECRET not in str(error.value)
+
+
+# --- faults ---------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def bucket(environment: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bucket]:
+    with open_bucket() as server:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{server.server_port}")
+        monkeypatch.setattr(_s3, "_RETRY_SECONDS", 60)
+        yield server
+
+
+def test_an_upload_has_a_checksum(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
+    upload("s3://backups/a", b"data")
+    monkeypatch.setenv("AWS_REQUEST_CHECKSUM_CALCULATION", "when_required")
+    upload("s3://backups/b", b"data")
+    assert ["x-amz-checksum-sha256" in each for each in bucket.puts] == [True, False]
+
+
+def test_retries_are_limited_by_time_and_not_by_number(bucket: Bucket) -> None:
+    assert _s3._RETRIES == 0
+    bucket.faults += [lambda request: request.fail(503, "SlowDown")] * 2
+    upload("s3://backups/a", b"data")
+    assert (len(bucket.puts), download("s3://backups/a")) == (3, b"data")
+
+
+@pytest.mark.parametrize("stored", [b"ours", b"else", None])
+def test_a_lost_response(bucket: Bucket, stored: bytes | None) -> None:
+    def lose(request: Request) -> None:
+        if stored:
+            bucket.objects[request.path] = stored
+        request.close_connection = True
+
+    bucket.faults.append(lose)
+    if stored == b"else":
+        with pytest.raises(StorageError, match="already exists"):
+            upload("s3://backups/a", b"ours")
+    else:
+        upload("s3://backups/a", b"ours")
+    assert download("s3://backups/a") == (stored or b"ours")
+
+
+def test_a_slow_upload_is_not_a_stall(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
+    def take_long(request: Request) -> None:
+        time.sleep(1.5)  # the library's timers use the real clock
+        request.respond(200, ETag='"1"')
+
+    monkeypatch.setattr(_s3, "_STALL_SECONDS", 1)
+    bucket.faults.append(take_long)
+    upload("s3://backups/a", bytes(1 << 20))
+    assert len(bucket.puts) == 1
+
+
+def test_empty_variables_are_unset(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("ENDPOINT_URL_S3", "REGION", "SESSION_TOKEN", "CHECKSUM_ALGORITHM"):
+        monkeypatch.setenv(f"AWS_{name}", "")
+    monkeypatch.setenv("AWS_DEFAULT_REGION", "eu-west-1")
+    upload("s3://backups/a", b"data")
+    [headers] = bucket.puts
+    assert "/eu-west-1/s3/" in headers["authorization"]
+    assert ("x-amz-security-token" in headers, os.environ["AWS_REGION"]) == (False, "")
+
+
+def test_a_server_without_conditional_writes(
+    bucket: Bucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("AWS_CONDITIONAL_PUT", "disabled")
+    upload("s3://backups/a", b"data")
+    assert "if-none-match" not in bucket.puts[0]
+    with pytest.raises(StorageError, match="already exists"):
+        upload("s3://backups/a", b"more")
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("AWS_REGION", "eu-west-1\n"),
+        ("AWS_ENDPOINT_URL", "http://127.0.0.1:99999"),
+        ("AWS_CONDITIONAL_PUT", "maybe"),
+        ("AWS_CHECKSUM_ALGORITHM", "md4"),
+    ],
+)
+def test_a_wrong_variable_is_named(name: str, value: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(name, value)
+    with pytest.raises(ConfigError, match=f"^{name} "):
+        _s3._Object("s3://backups/a")

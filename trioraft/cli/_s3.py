@@ -13,8 +13,9 @@ import os
 import re
 import shutil
 import tempfile
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+import time
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -27,7 +28,7 @@ from .._errors import ConfigError, StorageError
 from ._output import RefusedError, print_stderr, progress
 
 if TYPE_CHECKING:
-    from obstore.store import S3Store
+    from obstore.store import ClientConfig, RetryConfig, S3Config, S3Store
 
 T = TypeVar("T")
 
@@ -35,6 +36,13 @@ PART_BYTES: Final = 8 << 20
 _PARTS_MAX: Final = 10_000  # a limit of S3
 _PARTS_IN_FLIGHT: Final = 4
 _RETRIES: Final = 5
+"""For the first request, whose failure is more likely a wrong setting than an outage."""
+_RETRY_SECONDS: Final = 120.0
+_STALL_SECONDS: Final = 60.0
+_RATE_MIN: Final = 16 << 10
+"""Bytes per second. The library reports no progress within a request, so its timeout allows for a
+link this slow.
+"""
 
 _URL: Final = re.compile(r"s3://([A-Za-z0-9._-]+)/(.+)", re.IGNORECASE)
 _ENDPOINTS: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
@@ -44,6 +52,7 @@ _ROLES: Final = (
     "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
     "AWS_CONTAINER_CREDENTIALS_FULL_URI",
 )
+_REGIONS: Final = ("AWS_REGION", "AWS_DEFAULT_REGION")
 _REGION: Final = "the bucket is in another region: set AWS_REGION"
 _BAD_SESSION: Final = "the session token is invalid: check AWS_SESSION_TOKEN"
 _REASONS: Final = {
@@ -82,6 +91,7 @@ async def local_target(text: str) -> AsyncIterator[Path]:
         yield Path(text)
         return
     remote = _Object(text)
+    await remote.reach()
     await remote.check_free()
     path = _make_directory() / "backup"
     try:
@@ -118,6 +128,7 @@ async def local_sources(texts: Sequence[str]) -> AsyncIterator[list[str]]:
     paths = {remote.url: str(directory / f"{at}.backup") for at, remote in enumerate(remotes)}
     try:
         for remote in remotes:
+            await remote.reach()
             await remote.download(paths[remote.url])
         yield [paths.get(text, text) for text in texts]
     except StorageError as error:
@@ -155,7 +166,7 @@ def check_credentials(environ: Mapping[str, str]) -> None:
     )
     if len(missing) == 1 or (missing and not has_role):
         raise ConfigError(f"S3 needs credentials: set {' and '.join(missing)}")
-    for name in (*_KEYS, "AWS_SESSION_TOKEN"):
+    for name in (*_KEYS, *_REGIONS, "AWS_SESSION_TOKEN", "AWS_TOKEN"):
         if not re.fullmatch(r"[ -~]*", environ.get(name, "")):
             raise ConfigError(f"{name} contains a line break or another invalid character")
 
@@ -175,10 +186,26 @@ def find_endpoint(environ: Mapping[str, str]) -> str | None:
 
 def _is_endpoint(url: str) -> bool:
     try:
-        urlsplit(url)  # checks the brackets of an IPv6 address
+        parts = urlsplit(url)  # checks the brackets of an IPv6 address
+        if parts.port == 0 or not parts.hostname:
+            return False
     except ValueError:
         return False
     return bool(re.fullmatch(r"https?://[\w.\[\]:-]+(/[\w./-]*)?", url, re.ASCII))
+
+
+@contextmanager
+def _without_variables(names: Collection[str]) -> Iterator[None]:
+    """Hide variables from the library, which has no other way to ignore one."""
+    hidden = {name: os.environ.pop(name) for name in names}
+    try:
+        yield
+    finally:
+        os.environ.update(hidden)
+
+
+class _NoResponseError(StorageError):
+    """A request got no response, so it may have taken effect."""
 
 
 class _Object:
@@ -192,27 +219,48 @@ class _Object:
         self.url, self._name = url, found[2]
         check_credentials(os.environ)
         self._endpoint = find_endpoint(os.environ)
-        self._store = self._open(found[1])
+        self._bucket = found[1]
+        self._store = self._open(PART_BYTES, is_first=True)
 
-    def _open(self, bucket: str) -> S3Store:
+    def _open(self, in_flight: int, *, is_upload: bool = False, is_first: bool = False) -> S3Store:
+        """Create a client for requests that move `in_flight` bytes at once. It sends nothing."""
         try:
             from obstore.exceptions import BaseError
             from obstore.store import S3Store
         except ImportError:
             raise ConfigError("s3:// needs an extra: pip install 'trioraft[s3]'") from None
-        try:
-            return S3Store(
-                bucket,
-                config={"endpoint": self._endpoint} if self._endpoint else {},
-                client_options={
-                    "allow_http": urlsplit(self._endpoint or "").scheme == "http",
-                    "timeout": timedelta(minutes=5),  # for one part
-                    "read_timeout": timedelta(minutes=1),
-                },
-                retry_config={"max_retries": _RETRIES, "retry_timeout": timedelta(minutes=2)},
-            )
-        except (BaseError, ValueError):
-            raise ConfigError("an AWS_ variable in the environment has an invalid value") from None
+        options: ClientConfig = {
+            "allow_http": urlsplit(self._endpoint or "").scheme == "http",
+            "timeout": timedelta(seconds=_STALL_SECONDS + in_flight / _RATE_MIN),
+        }
+        if not is_upload:  # NB: this timer also runs while a request's body is being sent
+            options["read_timeout"] = timedelta(seconds=_STALL_SECONDS)
+        config: S3Config = {"endpoint": self._endpoint} if self._endpoint else {}
+        if os.environ.get("AWS_REQUEST_CHECKSUM_CALCULATION", "").lower() != "when_required":
+            # A bucket with Object Lock rejects uploads without a checksum.
+            config["checksum_algorithm"] = os.environ.get("AWS_CHECKSUM_ALGORITHM") or "sha256"
+        # The library stops at whichever limit it reaches first.
+        retries: RetryConfig = {
+            "max_retries": _RETRIES if is_first else 10_000,
+            "retry_timeout": timedelta(seconds=_RETRY_SECONDS),
+        }
+        variables = [name for name in os.environ if name.startswith("AWS_")]
+        empty = {name for name in variables if not os.environ[name]}
+
+        def build(*ignored: str) -> S3Store | None:
+            used = config.copy()
+            if "AWS_CHECKSUM_ALGORITHM" in ignored:
+                used.pop("checksum_algorithm", None)
+            with _without_variables({*empty, *ignored}), suppress(BaseError, ValueError):
+                return S3Store(
+                    self._bucket, config=used, client_options=options, retry_config=retries
+                )
+            return None
+
+        if (store := build()) is None:
+            wrong = next((name for name in variables if build(name)), "an AWS_ variable")
+            raise ConfigError(f"{wrong} has an invalid value: correct it, or unset it")
+        return store
 
     async def _request(self, call: Callable[[], T]) -> T:
         """Run a call of the library in a thread, since its coroutines need asyncio."""
@@ -224,11 +272,17 @@ class _Object:
             raise StorageError("exists", self.url, _EXISTS) from None
         except (BaseError, OSError, ValueError) as error:
             raise self._explain(str(error)) from None
+        except BaseException as error:
+            if type(error).__name__ != "PanicException":  # the class cannot be imported
+                raise
+            text = "the request is malformed: check AWS_ENDPOINT_URL and AWS_REGION"
+            raise StorageError("s3", self.url, text) from None
 
     def _explain(self, text: str) -> StorageError:
         code = found[1] if (found := re.search(r"<Code>(\w{1,64})</Code>", text)) else ""
         if code == "NoSuchKey":
             return StorageError("missing", self.url, "the bucket has no such object")
+        status = re.search(r"status code: (\d{3})", text)
         if code:
             reason = _REASONS.get(code, f"the server rejected the request with {code}")
         elif "redirect" in text:
@@ -236,19 +290,29 @@ class _Object:
         elif not os.environ.get(_KEYS[0]) and self._name not in text:
             reason = f"found no credentials: set {' and '.join(_KEYS)}, or give this host a role"
         else:
-            status = re.search(r"status code: (\d{3})", text)
             what = f"responds with HTTP status {status[1]}" if status else "cannot be reached"
             reason = (
                 f"{self._endpoint or 'AWS'} {what}: check the network, its certificate, AWS_REGION"
                 " and AWS_ENDPOINT_URL"
             )
-        return StorageError("s3", self.url, reason)
+        is_lost = not (code or status or reason == _REGION)
+        return (_NoResponseError if is_lost else StorageError)("s3", self.url, reason)
 
     async def _look_up(self) -> tuple[int, str | None]:
         """Return the size and the ETag."""
         # NB: not HEAD, whose errors have no body that tells a missing bucket from a missing object.
         meta = await self._request(lambda: self._store.get(self._name).meta)
         return meta["size"], meta["e_tag"]
+
+    async def reach(self) -> None:
+        """Fail soon if the server is unreachable. Later requests are retried for longer."""
+        try:
+            await self._look_up()
+        except _NoResponseError:
+            raise
+        except StorageError:
+            pass  # the server is there, and the next request reports the error if it lasts
+        self._store = self._open(PART_BYTES)
 
     async def check_free(self) -> None:
         try:
@@ -262,29 +326,59 @@ class _Object:
     async def upload(self, path: Path) -> None:
         await self.check_free()  # the backup may have taken hours
         size = (await trio.Path(path).stat()).st_size
+        part_bytes = max(PART_BYTES, size // _PARTS_MAX + 1)
+        # NB: a create-only write is sent in one piece, and so is held in memory.
+        can_create = size <= PART_BYTES and os.environ.get("AWS_CONDITIONAL_PUT") != "disabled"
         put = partial(
-            self._store.put,
+            self._open(min(size, part_bytes * _PARTS_IN_FLIGHT), is_upload=True).put,
             self._name,
             path,
-            # NB: a create-only write is sent in one piece, and so is held in memory.
-            mode="create" if size <= PART_BYTES else "overwrite",
-            chunk_size=max(PART_BYTES, size // _PARTS_MAX + 1),
+            mode="create" if can_create else "overwrite",
+            chunk_size=part_bytes,
             max_concurrency=_PARTS_IN_FLIGHT,
         )
-        await self._request(put)
+        deadline = time.monotonic() + _RETRY_SECONDS
+        while True:
+            try:
+                await self._request(put)
+            except StorageError as error:
+                # After a lost response the write may have succeeded, and then a retry fails.
+                with suppress(StorageError):
+                    if await self._has_content_of(path, size):
+                        return
+                # The library does not repeat a create-only write that was interrupted.
+                if not isinstance(error, _NoResponseError) or time.monotonic() >= deadline:
+                    raise
+            else:
+                return
+            await trio.sleep(1)
+            await self.check_free()
 
-    async def download(self, path: str) -> None:
-        size, tag = await self._look_up()
+    async def _has_content_of(self, path: Path, size: int) -> bool:
+        """Compare the bytes, because an ETag is not a hash with encryption or several parts."""
+        stored, tag = await self._look_up()
+        if stored != size:
+            return False
+        async with await trio.open_file(path, "rb") as file:
+            for start in range(0, size, PART_BYTES):
+                if await self._read(start, size, tag) != await file.read(PART_BYTES):
+                    return False
+        return True
 
-        def read(start: int) -> bytes:
+    async def _read(self, start: int, size: int, tag: str | None) -> bytes:
+        def read() -> bytes:
             span = start, min(start + PART_BYTES, size)
             part = self._store.get(self._name, options={"range": span, "if_match": tag})
             return bytes(part.bytes())
 
+        return await self._request(read)
+
+    async def download(self, path: str) -> None:
+        size, tag = await self._look_up()
         try:
             async with await trio.open_file(path, "xb") as file:
                 for start in range(0, size, PART_BYTES):
                     progress(self.url, start)
-                    await file.write(await self._request(partial(read, start)))
+                    await file.write(await self._read(start, size, tag))
         except OSError as error:
             raise _local_error(self.url, error) from None
