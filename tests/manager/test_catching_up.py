@@ -9,6 +9,7 @@ import trio
 
 from trioraft import GroupConfig
 from trioraft.core import Entry, LoadEntries
+from trioraft.group import driver_of
 from trioraft.group._scheduler import LARGE_LOADS_MAX
 from trioraft.storage._group_log import GroupLog
 
@@ -60,3 +61,50 @@ async def test_few_loads_are_large_at_a_time_and_no_group_waits_for_another(
     assert most[False] >= groups - LARGE_LOADS_MAX
     # One probe, and then eight appends per load.
     assert 0 < min(loads.values()) <= 1 + APPENDS // 8 + (groups > 1) * 4
+
+
+async def test_a_follower_gains_on_writers_that_never_pause(
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without delays, the clock stands still and both rates are per pass of the event loop."""
+    config = GroupConfig(append_bytes_max=4096, log_memory_bytes_max=1 << 16)
+    command, missed, writers = "x" * 500, 1000, 64
+    read, is_loading = GroupLog.read, trio.Event()
+
+    async def noted_read(log: GroupLog, load: LoadEntries) -> tuple[Entry, ...]:
+        if load.reader is not None:
+            is_loading.set()
+        return await read(log, load)
+
+    with trio.fail_after(100):
+        async with (
+            running_cluster(group_config=config, sync_seconds=0) as cluster,
+            trio.open_nursery() as nursery,
+        ):
+            leader = await cluster.leader()
+            group, victim = leader.group(), leader.node_id % 3 + 1
+            driver = driver_of(group)
+            await cluster.settle()
+            cluster.network.set_delay(0, 0)
+            await cluster.stop(victim)
+
+            async def write(count: int) -> None:
+                for _ in range(count):
+                    await group.propose(command)
+
+            async with trio.open_nursery() as missing:
+                for _ in range(50):
+                    missing.start_soon(write, missed // 50)
+
+            monkeypatch.setattr(GroupLog, "read", noted_read)
+            await cluster.start(victim)
+            await is_loading.wait()
+            for _ in range(writers):
+                nursery.start_soon(write, missed)
+            begun = group.status().commit_index
+            while (lag := driver.lags()[victim]) > 2 * writers:
+                # Twice the write rate closes the gap within as many writes as were missed.
+                assert group.status().commit_index - begun < missed, lag
+                await trio.lowlevel.checkpoint()
+            assert group.status().commit_index - begun > writers, "the writers were not throttled"
+            nursery.cancel_scope.cancel()
