@@ -214,6 +214,9 @@ async def test_named_groups_continue_after_a_move_and_plain_ones_stay_closed(vir
         with trio.fail_after(60):
             await manager.create_group("plain", Counter)
             await manager.open("plain", Counter).add(1)
+            sample = await manager.create_group("sample", Counter)  # has more to replay
+            for _ in range(4):
+                await manager.open("sample", Counter).add(1)
             alarm = await manager.create_group("alarm", Alarm, replicas=1)
             await manager.open("alarm", Alarm).set(8)
             await manager.resize_group("alarm", replicas=3)
@@ -222,7 +225,8 @@ async def test_named_groups_continue_after_a_move_and_plain_ones_stay_closed(vir
             await trio.sleep(2)
         await restart_all(cluster, *{1, 2, 3} - {*alarm.nodes})
         await eventually(lambda: rung(cluster, alarm.id) == [1, 1], 60)
-        assert [{*node.up.groups} for node in cluster.running()] == [{DIRECTORY, alarm.id}] * 2
+        opened = {DIRECTORY, alarm.id, sample.id}
+        assert [{*node.up.groups} for node in cluster.running()] == [opened] * 2
 
 
 async def test_a_transaction_of_unchanged_classes_finishes(virtual_time):

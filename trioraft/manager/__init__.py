@@ -69,6 +69,7 @@ from ._reporting import (
     group_report as group_report,
     group_rows as group_rows,
     node_report as node_report,
+    ok_to_stop as ok_to_stop,
     why_not_live as why_not_live,
     why_not_ready as why_not_ready,
 )

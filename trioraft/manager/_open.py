@@ -71,6 +71,7 @@ from ._ticker import Alarm, DeadlineQueue, DiskWatch, Elections, LoopWatch, run_
 from ._versions import CodeVersions
 from .admin._census import Census
 from .admin._monitor import HealthMonitor
+from .admin._survey import watch_unreadable
 from .admin._usage import GroupUsage
 from .courier import Couriers
 from .placement._local import LocalDirectory
@@ -240,6 +241,7 @@ class NodeRuntime:
         self._providers.start_soon(self._monitor.run)
         self._providers.start_soon(self._monitor.sample_busy_groups)
         self._providers.start_soon(self._census.run)
+        self._providers.start_soon(watch_unreadable, parts_of(manager))
         self._providers.start_soon(self._usage.sample)
         self._providers.start_soon(self._usage.measure)
         self._monitor.check_storage(self._given.storage)

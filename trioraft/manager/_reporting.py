@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from .._types import GroupId
+from .._types import GroupId, NodeId
 from ._manager import MultiRaftManager
 from ._manager_base import parts_of
-from .admin import _report
+from .admin import _report, _stopping
 from .admin._monitor import EventHistory
 from .admin._report import ROWS_MAX, Report
 
@@ -30,6 +30,11 @@ def group_report(manager: MultiRaftManager, group_id: GroupId) -> Report:
 def event_history_of(manager: MultiRaftManager) -> EventHistory:
     """Return a node's recent events."""
     return parts_of(manager).monitor.event_history
+
+
+async def ok_to_stop(manager: MultiRaftManager, node_id: NodeId) -> Report:
+    """Check that no group would lose its majority without a node; see `_stopping.ok_to_stop`."""
+    return await _stopping.ok_to_stop(parts_of(manager), node_id)
 
 
 def why_not_live(manager: MultiRaftManager) -> str | None:

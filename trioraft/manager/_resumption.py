@@ -11,6 +11,9 @@ command waits for one.
 
 A group with an exchange also gets a *marker*, in the background. Marked groups are opened first,
 and it is an error if one cannot be opened.
+
+A start also opens a *sample*: one named group of each class, so that the readiness check notices
+code that cannot load or replay what is stored, even if all groups are idle.
 """
 
 from __future__ import annotations
@@ -23,10 +26,10 @@ import trio
 
 from .._errors import StorageError, explain
 from .._machine import StateMachine
-from .._types import EntryId, GroupId, GroupKey
+from .._types import DIRECTORY, EntryId, GroupId, GroupKey, Index
 from ..core import EntryKind
 from ..replicated import Replicated
-from ..storage import MultiRaftStorage, is_idle
+from ..storage import MultiRaftStorage, RecoveredGroup, is_idle
 
 if TYPE_CHECKING:
     from ..group import Driver
@@ -53,6 +56,15 @@ def can_have_exchange(kind: type[StateMachine]) -> bool:
     return issubclass(kind, Replicated) and kind.store_state is StateMachine.store_state
 
 
+def _commands_to_replay(found: RecoveredGroup) -> int:
+    """Return a lower bound on the number of commands after a closed replica's snapshot."""
+    durable = found.durable
+    last, snapshot = durable.outline.last, durable.snapshot
+    changes = sum(index > snapshot.index for index, _ in durable.outline.configurations)
+    # Each term has at most one leader, whose first entry is not a command.
+    return last.index - snapshot.index - (last.term - snapshot.term) - changes
+
+
 class Resumption:
     """Keeps a node's idle log ends and markers, and opens the groups that they call for."""
 
@@ -71,6 +83,8 @@ class Resumption:
         """Groups add themselves when they write to their log."""
         self._settling = set[GroupId]()  # have written earlier, and may not be idle yet
         self._unopened = set(storage.recovered)
+        self.is_sampling = bool(given.config.ready_after_replay and self._unopened)
+        """Whether the sample has yet to be opened."""
         self._added_at = 0.0
         self._nursery: trio.Nursery  # set by `begin`
 
@@ -106,7 +120,14 @@ class Resumption:
                 self._added_at = trio.current_time()
 
     async def _resume(self) -> None:
-        await trio.sleep(self._delay)
+        begin_at = trio.current_time() + self._delay
+        sample = await self._choose_sample() if self.is_sampling else []
+        self.is_sampling = bool(sample)
+        await trio.sleep_until(begin_at)
+        for key in sample:
+            await self._hosting.openings.wait()
+            self._hosting.find(key)
+        self.is_sampling = False
         await self._open(sorted(self._marked))
         # A program that calls `add_group` with its own state machine or configuration goes first.
         with trio.move_on_after(_ADDING_TIMEOUTS * self._delay):
@@ -119,6 +140,20 @@ class Resumption:
                 " have timers or messages: %d this time",
                 *(type(self._storage).__name__, count),
             )
+
+    async def _choose_sample(self) -> list[GroupKey]:
+        """Return the named group of each class that has the most commands to replay."""
+        best: dict[str, tuple[int, Index, GroupKey]] = {}
+        for number, group_id in enumerate([*self._unopened], 1):
+            if number % _SCANNED_AT_ONCE == 0:
+                await trio.lowlevel.checkpoint()
+            found = self._storage.recovered.get(group_id)
+            if found is None or found.failure is not None or (record := found.record) is None:
+                continue
+            if record.class_name and not record.awaits_number and group_id != DIRECTORY:
+                rank = _commands_to_replay(found), found.durable.snapshot.index, record.key
+                best[record.class_name] = max(rank, best.get(record.class_name, rank))
+        return [key for *_, key in best.values()]
 
     async def _open(self, group_ids: Iterable[GroupId]) -> int:
         """Open those of the groups that may have work, and return their number."""

@@ -220,6 +220,8 @@ class _Server:
                 return
             response = self._handle(request)
             connection.is_waiting, connection.is_streaming = False, response.stream is not None
+            if response.deferred is not None:
+                connection.scope.deadline = math.inf  # it has its own limit, and so has sending
             await self._respond(connection, request, response)
             if protocol.states != {h11.CLIENT: h11.DONE, h11.SERVER: h11.DONE}:
                 return
@@ -262,8 +264,7 @@ class _Server:
         try:
             return self._site.answer(request)
         except Exception:  # noqa: BLE001  # one request must not take down the server
-            _log.exception("the request for %s failed", request.path[:100])
-            return Response(500, b"internal error: see the node's log\n")
+            return _internal_error(request)
 
     async def _respond(self, connection: _Connection, request: Request, response: Response) -> None:
         await _respond(request, response, trio.sleep_forever, partial(self._send, connection))
@@ -286,6 +287,11 @@ class _Server:
         connection.allow(SEND_SECONDS)
         await connection.stream.send_all(data)
         connection.scope.deadline = math.inf  # a stream may be idle for a long time
+
+
+def _internal_error(request: Request) -> Response:
+    _log.exception("the request for %s failed", request.path[:100])
+    return Response(500, b"internal error: see the node's log\n")
 
 
 def _read(head: h11.Request) -> Request:
@@ -367,6 +373,11 @@ def _read_scope(scope: _Message) -> Request:
 
 async def _respond(request: Request, response: Response, receive: _Receive, send: _Send) -> None:
     """Send a response as ASGI messages. The built-in server uses this too."""
+    if response.deferred is not None:
+        try:
+            response = await response.deferred()
+        except Exception:  # noqa: BLE001  # one request must not take down the server
+            response = _internal_error(request)
     headers = [(name.encode(), value.encode()) for name, value in response.headers]
     message = {"type": "http.response.start", "status": response.status, "headers": headers}
     if response.stream is None or request.method == "HEAD":

@@ -7,11 +7,12 @@
 ``/status``            the node's report (`node_report`)
 ``/groups``            its groups, paginated: ``?after=7&count=100``, ``?troubled=1``
 ``/groups/7``          details of one local replica
+``/ok-to-stop/3``      200, or 503 if a group may lose its majority without node 3 (default: this)
 ``/metrics``           Prometheus metrics
 ``/events``            server-sent events; ``?status=1`` adds the report once a second
 =====================  =============================================================================
 
-All routes except ``/events`` respond synchronously.
+All routes except ``/events`` and ``/ok-to-stop`` respond synchronously.
 
 In file order: requests and responses, the `Site` that routes them, event streams, and metrics.
 """
@@ -24,7 +25,8 @@ import hmac
 import json
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl, urlsplit
@@ -43,6 +45,7 @@ from ..manager import (
     group_report,
     group_rows,
     node_report,
+    ok_to_stop,
     why_not_live,
     why_not_ready,
 )
@@ -101,6 +104,8 @@ class Response:
     content_type: str = "text/plain; charset=utf-8"
     more_headers: tuple[tuple[str, str], ...] = ()
     stream: EventStream | None = None
+    deferred: Callable[[], Awaitable[Response]] | None = None
+    """Computes the response that replaces this one."""
 
     @property
     def headers(self) -> list[tuple[str, str]]:
@@ -108,8 +113,8 @@ class Response:
         return [("content-type", self.content_type), *length, *_SECURITY, *self.more_headers]
 
 
-def _json(value: Any) -> Response:
-    return Response(200, json.dumps(value).encode() + b"\n", "application/json")
+def _json(value: Any, status: int = 200) -> Response:
+    return Response(status, json.dumps(value).encode() + b"\n", "application/json")
 
 
 def _text(status: int, text: str, *headers: tuple[str, str]) -> Response:
@@ -194,6 +199,9 @@ class Site:
             return routes[request.path](request)
         if request.path.startswith("/groups/"):
             return self._group(request.path.removeprefix("/groups/"))
+        if request.path == "/ok-to-stop" or request.path.startswith("/ok-to-stop/"):
+            text = request.path.removeprefix("/ok-to-stop").removeprefix("/")
+            return Response(503, deferred=partial(self._ok_to_stop, text))
         return _text(404, "not found")
 
     def _is_allowed(self, authorization: str) -> bool:
@@ -272,6 +280,17 @@ class Site:
             return _json(group_report(self.manager, group_id))
         except GroupNotFoundError as error:
             return _text(404, str(error))
+
+    async def _ok_to_stop(self, text: str) -> Response:
+        await trio.lowlevel.checkpoint()
+        node_id = _parse_int(text) if text else self.manager.identity.node_id
+        if node_id is None:
+            return _text(400, "a node id must be a positive integer")
+        try:
+            report = await ok_to_stop(self.manager, node_id)
+        except ConfigError as error:
+            return _text(404, str(error))
+        return _json(report, 200 if report["answer"] == "yes" else 503)
 
     def _events(self, request: Request) -> Response:
         if self.streams >= STREAMS_MAX:

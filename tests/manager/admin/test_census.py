@@ -87,6 +87,7 @@ async def test_a_group_that_no_node_has_opened(
     without = set[int]()
     async with placing(3, without_jobs=without) as cluster:
         group = await create(cluster, replicas=1)
+        cluster.config = attrs.evolve(cluster.config, ready_after_replay=False)  # opens no sample
         await restart(cluster, [1, 2, 3])
         await all_well(cluster)
         assert not any(group.id in node.up.groups for node in cluster.running())

@@ -20,6 +20,8 @@ from tests.manager.cluster import (
     running_cluster,
     slow,
 )
+from tests.manager.placement.test_placement import Jobs, Notes, placing, settle
+from tests.manager.test_joining import damage
 from trioraft.group import driver_of
 from trioraft.manager import node_report, why_not_ready
 from trioraft.manager.admin._startup import STALL_TIMEOUTS
@@ -219,3 +221,67 @@ async def test_a_new_replica_that_cannot_apply_the_history(
         await cluster.start(3)
         assert not await is_ever_ready(cluster.nodes[3])
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("has_majority", [True, False])
+async def test_a_corrupt_replica_counts_only_if_its_group_has_a_majority(
+    virtual_time: None, has_majority: bool
+) -> None:
+    async with running_cluster(lazy=True) as cluster:
+        node = cluster.nodes[3]
+        await propose(cluster, "the first", "the last")
+        await cluster.settle()
+        await cluster.stop(3)
+        damage(node, b"the last")
+        if not has_majority:
+            await cluster.stop(2)
+        await cluster.start(3)
+        assert not await is_ever_ready(node, STALL_TIMEOUTS - 1)
+        assert "group 1 cannot be read" in str(why_not_ready(node.up))
+        assert "not-ready" in [each["kind"] for each in node_report(node.up)["problems"]]
+        assert await is_ever_ready(node, 4) is not has_majority
+        await node.up.mark_ready()
+        assert why_not_ready(node.up) is None
+
+
+async def test_a_follower_that_replays_slowly_has_to_catch_up_with_later_entries_too(
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running_cluster() as cluster:
+        node = cluster.nodes[3]
+        await cluster.settle()
+        await cluster.quit(3)
+        await propose(cluster, "old")
+        await cluster.start(3)
+        driver, held = driver_of(node.group()), []
+        apply = driver.apply
+        monkeypatch.setattr(driver, "apply", held.append)
+        assert not await is_ever_ready(node, 2)
+        old = len(held)
+        await propose(cluster, "new")
+        await trio.sleep(2)
+        for entries in held[:old]:
+            apply(entries)
+        assert not await is_ever_ready(node, 1)
+        assert node.machines[1].commands == ["old"]
+        for entries in held[old:]:
+            apply(entries)
+        assert await is_ever_ready(node, 1)
+
+
+async def test_a_start_opens_the_idle_group_of_each_class_with_the_most_to_replay(
+    virtual_time: None,
+) -> None:
+    async with placing(3) as cluster:
+        node = cluster.nodes[3]
+        await settle(cluster)
+        kinds = {"a": Jobs, "b": Jobs, "c": Jobs, "notes": Notes}
+        ids = {name: (await node.up.create_group(name, kinds[name])).id for name in kinds}
+        await settle(cluster)
+        for _ in range(3):
+            await node.group(ids["b"]).machine.finish()
+        await trio.sleep(3)
+        await cluster.crash(1, 2, 3, keep="all")
+        await cluster.start()
+        assert await is_ever_ready(node)
+        assert {name for name in ids if ids[name] in node.up.groups} == {"b", "notes"}

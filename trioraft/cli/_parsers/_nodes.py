@@ -5,6 +5,7 @@ from __future__ import annotations
 from .._arguments import (
     PerNode,
     node_ids,
+    timeout,
 )
 from ._parts import (
     Commands,
@@ -16,6 +17,7 @@ from ._parts import (
 def add_commands(commands: Commands) -> None:
     _add_admit(commands)
     _add_placement_commands(commands)
+    _add_ok_to_stop(commands)
     _add_mark_ready(commands)
 
 
@@ -78,6 +80,20 @@ def _add_placement_commands(commands: Commands) -> None:
         forget.add_argument(
             "--force", action="store_true", help="give up its replicas, even a group's last one"
         )
+
+
+def _add_ok_to_stop(commands: Commands) -> None:
+    text = "check that no group would lose its majority if a node stopped now"
+    parser = add_online(commands, "ok-to-stop", "_stopping:ok_to_stop", text)
+    parser.add_argument("stopped", type=int, metavar="NODE", help="the id of that node")
+    parser.add_argument("--wait", action="store_true", help="repeat the check until it passes")
+    parser.add_argument(
+        "--timeout",
+        type=timeout,
+        default=600.0,
+        metavar="SECONDS",
+        help="how long --wait repeats the check (default: 600)",
+    )
 
 
 def _add_mark_ready(commands: Commands) -> None:

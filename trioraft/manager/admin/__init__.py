@@ -8,6 +8,8 @@
 - `_usage`: finds the largest and the busiest groups.
 - `_volatile`: detects a data directory on tmpfs.
 - `_startup`: keeps a node unready until its groups have replayed their logs.
+- `_survey`: asks all nodes for the state of their replicas, open or closed.
+- `_stopping`: decides whether a node can stop without costing a group its majority.
 - `_checker`: schedules background checks of the state machines.
 - `_inquiry`: asks the other members of a stuck group whether they have stopped.
 - `_memory`: detects that the process is near a memory limit.

@@ -358,6 +358,13 @@ def _problems(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Iterator[Rep
             " without the group, run `trioraft mark-ready`"
         )
         yield _problem("not-ready", f"Node {me} is not ready", text, is_failure=True)
+    elif (unreadable := parts.hosting.startup.unreadable) is not None:
+        text = (
+            f"its replica of group {parts.directory.name_of(unreadable) or unreadable!r} cannot be"
+            " read from disk, so /health/ready fails: repair the group before you stop another"
+            " node (docs/troubleshooting.md). To continue without it, run `trioraft mark-ready`"
+        )
+        yield _problem("not-ready", f"Node {me} is not ready", text, is_failure=True)
     for node_id, peer in sorted(peers.items()):
         if not peer.live and not is_alone:
             yield _problem("node", *_describe_unreachable(parts, node_id, peer))

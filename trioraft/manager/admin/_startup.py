@@ -4,20 +4,24 @@ This halts a rolling upgrade to a bad release at the first node.
 
 A restarted replica does not know its commit index, so it gets a *replay target* once it has a
 leader: a follower asks the leader for a read index, and a leader uses its own last index. The
-replay is complete when that index is applied.
+replay is complete when that index is applied. A follower that takes longer than an election timeout
+gets a new target, because the group has moved on meanwhile.
 
 - Startup ends with the first passing health check. Groups that open later are ignored, or one bad
   group could take all nodes out of service.
 - A group that cannot be opened, or stops before its target, keeps the node unready until an
-  operator overrides it. Disk faults are exempt, because they do not indicate bad code.
+  operator overrides it.
+- A replica that is *unreadable*, because of a disk fault, does not indicate bad code. It keeps the
+  node unready only while the group has a majority, which the next restart could take away.
 - A group that gets no target, because it has no quorum or is never opened, is awaited only for a
   limited time. Otherwise it could block the release that repairs it.
 - A new replica has no log and sends no request. Its target is the first commit index that it
-  learns.
+  learns, unless a health check finds it still waiting for that.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -67,10 +71,18 @@ class Startup(Instrument):
         self._targets: dict[GroupId, Index] = {}
         self.stopped: Final[set[GroupId]] = set()
         """The groups that keep the node unready, because they failed to open or to replay."""
+        self._unreadable: dict[GroupId, bool] = {}
+        """Whether each unreadable replica keeps the node unready."""
+        self._majority_at: dict[GroupId, int] = {}
+        self._has_unreadable = trio.Event()
+        self._deadlines = deque[tuple[int, GroupId, Index]]()
+        """When each target of a follower expires, in that order."""
         self._to_ask: dict[GroupId, None] = {}
         self._has_requests = trio.Event()
         self._moved_at = host.now()
         self._met_at = self._woken_at = NEVER
+        for group_id in hosting.corrupt():
+            self._add_unreadable(group_id)
         host.announcer.add(self)
 
     def override(self) -> None:
@@ -78,23 +90,32 @@ class Startup(Instrument):
         self._is_over = True
         self._targets, self._to_ask = {}, {}
         self.stopped.clear()
+        self._unreadable.clear()
 
     # --- events -----------------------------------------------------------------------------------
 
     def opened(self, group: Driver) -> None:
         self.stopped.discard(group.id)
+        self._unreadable.pop(group.id, None)
         if not self._is_over:
             self._targets[group.id] = _UNKNOWN if group.core.log.last_index else _NEW
             self._moved_at = self._woken_at = self._host.now()
 
     def not_opened(self, group_id: GroupId, error: BaseException) -> None:
         """Record that a group on disk could not be opened."""
-        if not self._is_over and not _is_disk_fault(error):
+        if not self._is_over:
+            self._failed(group_id, error)
+
+    def _failed(self, group_id: GroupId, error: BaseException) -> None:
+        if _is_disk_fault(error):
+            self._add_unreadable(group_id)
+        else:
             self.stopped.add(group_id)
 
     def removed(self, group_id: GroupId) -> None:
         self._targets.pop(group_id, None)
         self.stopped.discard(group_id)
+        self._unreadable.pop(group_id, None)
         self._host.doubt(group_id)  # the directory may still count on this replica
 
     def on_event(self, event: Event) -> None:
@@ -105,8 +126,8 @@ class Startup(Instrument):
             return
         group = self._hosting.opened[event.group_id]
         if isinstance(event, GroupFailed):
-            if self._was_replaying(group) and not _is_disk_fault(event.error):
-                self.stopped.add(group.id)
+            if self._was_replaying(group):
+                self._failed(group.id, event.error)
             del self._targets[group.id]
         elif group.applier.applied_index >= self._targets[group.id]:
             del self._targets[group.id]
@@ -132,6 +153,34 @@ class Startup(Instrument):
         now = self._host.now()  # counts from the start of the node
         return age_of(core, applied + 1, now) > now
 
+    # --- unreadable replicas ----------------------------------------------------------------------
+
+    def _add_unreadable(self, group_id: GroupId) -> None:
+        if not self._is_over:
+            self._unreadable[group_id], self._majority_at[group_id] = True, self._host.now()
+            self._has_unreadable.set()
+
+    async def wait_for_unreadable(self) -> list[GroupId]:
+        """Return the groups of the unreadable replicas, once there are any during startup."""
+        await trio.lowlevel.checkpoint()
+        while self._is_over or not self._unreadable:
+            self._has_unreadable = trio.Event()
+            await self._has_unreadable.wait()
+        return [*self._unreadable]
+
+    def surveyed(self, group_id: GroupId, *, may_have_majority: bool) -> None:
+        """Record what the other nodes report about the group of an unreadable replica."""
+        if group_id in self._unreadable and not self._is_over:
+            if may_have_majority:
+                self._majority_at[group_id] = self._host.now()
+            since = self._majority_at[group_id]
+            self._unreadable[group_id] = self._is_within(STALL_TIMEOUTS, since)
+
+    @property
+    def unreadable(self) -> GroupId | None:
+        """The first group that keeps the node unready because its replica is unreadable."""
+        return min((each for each, blocks in self._unreadable.items() if blocks), default=None)
+
     # --- followers' targets -----------------------------------------------------------------------
 
     def _ask_soon(self, group_id: GroupId) -> None:
@@ -143,7 +192,8 @@ class Startup(Instrument):
         while True:
             await self._has_requests.wait()
             self._has_requests = trio.Event()
-            while self._to_ask:
+            while self._to_ask or self._deadlines:
+                self._expire_targets()
                 for group_id in list(islice(self._to_ask, _REQUESTS_AT_ONCE)):
                     del self._to_ask[group_id]
                     group = self._hosting.running.get(group_id)
@@ -151,6 +201,28 @@ class Startup(Instrument):
                         token = _Request(self, group, trio.current_time())
                         group.submit(RequestKind.READ_INDEX, b"", token)
                 await trio.sleep(self._host.timing.heartbeat_interval / 1000)
+
+    def _expire_targets(self) -> None:
+        while self._deadlines and self._deadlines[0][0] <= self._host.now():
+            _, group_id, target = self._deadlines.popleft()
+            group = self._hosting.running.get(group_id)
+            if (
+                group is not None
+                and self._targets.get(group_id) == target > group.applier.applied_index
+                and group.leader not in (None, self._host.node_id)
+            ):
+                self._renew_target(group_id)
+
+    def _renew_target(self, group_id: GroupId) -> None:
+        self._targets[group_id], self._moved_at = _UNKNOWN, self._host.now()
+        self._ask_soon(group_id)
+
+    def _set_target(self, group: Driver, index: Index) -> None:
+        self._targets[group.id] = index
+        if group.applier.applied_index < index:
+            deadline = self._host.now() + self._host.timing.election_timeout
+            self._deadlines.append((deadline, group.id, index))
+            self._has_requests.set()
 
     def _lacks_target(self, group: Driver) -> bool:
         return self._targets.get(group.id) == _UNKNOWN and group.core.leader is not None
@@ -160,7 +232,8 @@ class Startup(Instrument):
         if self._hosting.running.get(group.id) is not group or not self._lacks_target(group):
             return
         if type(index) is int:
-            self._targets[group.id], self._moved_at = index, self._host.now()
+            self._moved_at = self._host.now()
+            self._set_target(group, index)
         else:
             self._ask_soon(group.id)
 
@@ -175,6 +248,8 @@ class Startup(Instrument):
             return f"group {min(self.stopped)} failed to open or to replay its log: see the status"
         if self._is_over:
             return None
+        if (group_id := self.unreadable) is not None:
+            return f"the replica of group {group_id} cannot be read from disk: see the status"
         reason = self._why_not_replayed() or self._why_not_opened()
         self._is_over = reason is None
         return reason
@@ -188,7 +263,9 @@ class Startup(Instrument):
                     continue
                 core, applier = group.core, group.applier
                 if target == _NEW and core.commit_index:
-                    self._targets[group_id] = core.commit_index
+                    self._set_target(group, core.commit_index)
+                elif target == _NEW and group.leader not in (None, self._host.node_id):
+                    self._renew_target(group_id)  # it may be receiving a large snapshot
                 if applier.applied_index >= self._targets[group_id]:
                     replayed.append(group_id)
                 elif applier.applied_index < core.commit_index or (
@@ -203,6 +280,8 @@ class Startup(Instrument):
         return None
 
     def _why_not_opened(self) -> str | None:
+        if self._hosting.resumption.is_sampling:
+            return "a stored group of each class is not open yet"
         if not self._is_within(STALL_TIMEOUTS, self._moved_at):
             return None
         interval = self._host.timing.heartbeat_interval

@@ -18,6 +18,8 @@ from .._config import Right
 from .._draining import drain
 from .._operations import Operations
 from ..admin._report import group_rankings, group_report, node_report
+from ..admin._stopping import ok_to_stop
+from ..admin._survey import replica_states
 from ..courier import deliver
 from . import _backup, _doubts, _groups, _letters, _named, _nodes, _objects, _reads
 
@@ -60,6 +62,8 @@ METHODS: Final[dict[str, Method]] = {
     "change-members": Method(_groups.change_members, "operate", of_group=True),
     "snapshot": Method(_groups.snapshot, "operate", of_group=True),
     "mark-ready": Method(Operations.mark_ready, "operate", takes_operations=True),
+    "ok-to-stop": Method(ok_to_stop, "read"),
+    "replica-states": Method(replica_states, "read", is_for_nodes=True),
     "admit": Method(lambda parts, node: parts.join_requests.admit(node), "operate"),
     "cancel-admission": Method(lambda parts, node: parts.join_requests.cancel(node), "operate"),
     "waiting-nodes": Method(lambda parts: dict(parts.join_requests.waiting()), "read"),

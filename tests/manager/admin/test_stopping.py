@@ -1,0 +1,142 @@
+"""`ok_to_stop` says yes only if every group keeps a majority without the node."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import trio
+
+from tests.manager.admin.test_startup import propose
+from tests.manager.cluster import Cluster, eventually, running_cluster
+from tests.manager.placement.test_placement import Jobs, placing, settle
+from trioraft import ConfigError
+from trioraft.group import driver_of
+from trioraft.manager import ok_to_stop, why_not_ready
+from trioraft.manager.admin import _survey
+from trioraft.manager.service._methods import METHODS
+
+
+async def check(cluster: Cluster, node_id: int, *, at: int = 1) -> dict[str, Any]:
+    return await ok_to_stop(cluster.nodes[at].up, node_id)
+
+
+async def all_ready(cluster: Cluster) -> None:
+    await eventually(lambda: not any(why_not_ready(node.up) for node in cluster.running()))
+
+
+def names(report: dict[str, Any], key: str) -> list[Any]:
+    assert report["counts"][key] == len(report[key])
+    return [row["name"] or row["group"] for row in report[key]]
+
+
+async def test_named_groups_and_the_directory(virtual_time: None) -> None:
+    async with placing(3) as cluster:
+        await settle(cluster)
+        await cluster.nodes[1].up.create_group("jobs", Jobs, replicas=3)
+        [host] = (await cluster.nodes[1].up.create_group("single", Jobs, replicas=1)).nodes
+        await settle(cluster)
+        await all_ready(cluster)
+        other, third = sorted({1, 2, 3} - {host})
+        report = await check(cluster, host, at=other)
+        assert (report["answer"], names(report, "never_tolerate")) == ("yes", ["single"])
+        await cluster.quit(third)
+        await trio.sleep(4)
+        report = await check(cluster, host, at=other)
+        assert report["answer"] == "no"
+        assert sorted(names(report, "would_lose")) == ["directory", "jobs"]
+        assert f"node {third} is unreachable" in report["text"]
+        assert (await check(cluster, third, at=other))["answer"] == "yes"
+        with pytest.raises(ConfigError, match="no node 9"):
+            await check(cluster, 9, at=other)
+
+
+async def test_closed_groups_stay_closed_unless_a_replica_is_behind(
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_survey, "PAGE_SIZE", 2)
+    async with running_cluster(groups=5, lazy=True) as cluster:
+        for group_id in cluster.group_ids:
+            await cluster.settle(group_id)
+        await cluster.quit(3)
+        leader = await cluster.leader(5)
+        for number in range(30):
+            await leader.group(5).propose(number)
+        await cluster.crash(1, 2, keep="all")
+        await cluster.start()
+        await all_ready(cluster)
+        assert (await check(cluster, 3))["answer"] == "yes"
+        assert not any(node.up.groups for node in cluster.running())
+        cluster.network.set_delay(0.05, 0.05)
+        report = await check(cluster, 1)
+        assert (report["answer"], names(report, "would_lose")) == ("no", [5])
+        await trio.sleep(6)
+        assert (await check(cluster, 1))["answer"] == "yes"
+        assert [[*node.up.groups] for node in cluster.running()] == [[5]] * 3
+
+
+async def test_a_failed_replica_counts_until_the_group_has_no_majority(virtual_time: None) -> None:
+    async with running_cluster() as cluster:
+        await propose(cluster, "first")
+        await all_ready(cluster)
+        driver_of(cluster.nodes[3].group()).inbox.storage_failed(ConfigError("broken"))
+        await trio.sleep(4)
+        report = await check(cluster, 1)
+        assert report["answer"] == "no"
+        assert "node 3 is missing or has failed" in report["text"]
+        assert (await check(cluster, 3))["answer"] == "yes"
+        driver_of(cluster.nodes[2].group()).inbox.storage_failed(ConfigError("broken"))
+        await trio.sleep(1)
+        report = await check(cluster, 1)
+        assert (report["answer"], names(report, "without_majority")) == ("yes", [1])
+
+
+async def test_a_follower_counts_under_load_but_not_while_it_is_behind(
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running_cluster() as cluster, trio.open_nursery() as nursery:
+        leader = await cluster.leader()
+        await all_ready(cluster)
+        slow, other = sorted({1, 2, 3} - {leader.node_id})
+
+        async def write() -> None:
+            while True:
+                await leader.group().propose("more")
+
+        nursery.start_soon(write)
+        await trio.sleep(0.05)
+        assert (await check(cluster, leader.node_id, at=slow))["answer"] == "yes"
+        monkeypatch.setattr(driver_of(cluster.nodes[slow].group()), "apply", lambda entries: None)
+        await trio.sleep(0.1)
+        nursery.cancel_scope.cancel()
+        with trio.CancelScope(shield=True):
+            report = await check(cluster, other)
+        assert report["answer"] == "no"
+        assert f"node {slow} is behind" in report["text"]
+
+
+async def test_an_unready_peer_an_older_peer_and_a_partition(
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running_cluster() as cluster:
+        await propose(cluster, "first")
+        await all_ready(cluster)
+        cluster.nodes[3].up._parts.hosting.startup.stopped.add(7)
+        report = await check(cluster, 1)
+        assert (report["answer"], "node 3 is not ready" in report["text"]) == ("no", True)
+        await cluster.nodes[3].up.mark_ready()
+        assert (await check(cluster, 1))["answer"] == "yes"
+        monkeypatch.delitem(METHODS, "replica-states")
+        report = await check(cluster, 1)
+        assert (report["answer"], names(report, "unknown")) == ("unknown", [1])
+        assert "older release" in report["text"]
+        cluster.network.isolate(1)
+        await trio.sleep(4)
+        assert [(await check(cluster, each))["answer"] for each in (1, 2)] == ["no", "no"]
+
+
+def test_a_joint_configuration_needs_both_majorities() -> None:
+    group = _survey.Group({}, _survey.Replica(1, voters=[1, 4, 5], outgoing=[1, 2, 3]))
+    assert group.has_majority({1, 2, 4})
+    assert not group.has_majority({1, 4, 5})
+    assert not group.has_majority({1, 2, 3})
