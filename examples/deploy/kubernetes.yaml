@@ -7,9 +7,12 @@
 #   kubectl apply -f kubernetes.yaml
 #
 # A pod keeps its name and its volume when it moves, but its IP address can change, so the nodes address
-# each other by name. An upgrade replaces one pod at a time, and waits until each is ready.
-# A pod whose code cannot replay the log never becomes ready, so a bad release halts at the first pod:
-# `kubectl rollout undo statefulset/trioraft` reverts it, and `trioraft mark-ready` overrides the check.
+# each other by name.
+#
+# Kubernetes does not replace the pods after a change: run rollout.sh, which asks each node whether it may
+# stop. It halts at the first pod that does not become ready, for example because it cannot replay the log.
+# Then run `kubectl rollout undo statefulset/trioraft` and rollout.sh again, or override the check with
+# `trioraft mark-ready`.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -68,6 +71,9 @@ spec:
   replicas: 3
   # After a full stop, no pod becomes ready without a majority, so they must all start at once.
   podManagementPolicy: Parallel
+  # With Parallel, a RollingUpdate can delete a ready pod while another is not ready, and it ignores the
+  # PodDisruptionBudget. That would cost the majority, so rollout.sh replaces the pods instead.
+  updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {app: trioraft}
   template:
@@ -127,7 +133,7 @@ spec:
             - {name: token, mountPath: /token, readOnly: true}
             # Only this pod's files are mounted, although its host's kubelet reads the whole Secret.
             # Such mounts are not updated: after a renewal, run
-            # `kubectl rollout restart statefulset/trioraft`.
+            # `kubectl rollout restart statefulset/trioraft` and rollout.sh.
             - {name: tls, mountPath: /tls/certificate.pem, subPathExpr: $(TRIORAFT_NODE_ID)-certificate.pem, readOnly: true}
             - {name: tls, mountPath: /tls/key.pem, subPathExpr: $(TRIORAFT_NODE_ID)-key.pem, readOnly: true}
             - {name: tls, mountPath: /tls/authorities.pem, subPathExpr: $(TRIORAFT_NODE_ID)-authorities.pem, readOnly: true}

@@ -149,9 +149,48 @@ def test_three_pods_pass_their_probes(volumes, terminal):
             until(lambda url=url: fetch(url)[0] == 200)
         assert fetch(f"http://127.0.0.1:{port}/metrics")[0] == 401
         assert fetch(f"http://127.0.0.1:{port}/metrics", TOKEN)[0] == 200
+    [check] = re.findall(r"python3 -c '(.*?)'", (DEPLOY / "rollout.sh").read_text(), re.DOTALL)
+    check = check.replace("8001", str(ports[3])).replace(
+        '"/token/', f'"{terminal.directory}/0/token/'
+    )
+    until(lambda: subprocess.run([sys.executable, "-c", check], check=False).returncode == 0)
     for process in processes:
         process.terminate()
     assert [progress.wait(process) for process in processes] == [0, 0, 0]
+
+
+KUBECTL = """
+kubectl() {
+  case "$1 $2" in
+    "get statefulset") echo 2 2 3 new ;;
+    "get pods") cat pods ;;
+    "delete pod") echo "$3" >> deleted; sed -i "s/^$3 .*/$3 new true $NEW_IS_READY/" pods ;;
+    exec*) [[ $2 == "$SAFE" || -s deleted && -n $SAFE ]] ;;
+  esac
+}
+"""
+
+
+@pytest.mark.parametrize(
+    ("started", "safe", "new_is_ready", "deleted", "code"),
+    [
+        ("true", "b", "true", "bac", 0),
+        ("true", "b", "false", "b", 1),
+        ("true", "", "true", "", 1),
+        ("false", "", "true", "c", 1),
+    ],
+)
+def test_a_rollout_deletes_only_pods_that_may_stop(
+    tmp_path, started, safe, new_is_ready, deleted, code
+):
+    spec = RESOURCES["StatefulSet"]["spec"]
+    assert (spec["podManagementPolicy"], spec["updateStrategy"]["type"]) == ("Parallel", "OnDelete")
+    (tmp_path / "pods").write_text(f"a old true true\nb old true true\nc old {started} false\n")
+    (tmp_path / "deleted").touch()
+    settings = f"TIMEOUT=0 INTERVAL=0 SAFE={safe} NEW_IS_READY={new_is_ready}"
+    script = "\n".join([settings, KUBECTL, (DEPLOY / "rollout.sh").read_text()])
+    ran = subprocess.run(["bash", "-c", script], cwd=tmp_path, check=False, timeout=60)
+    assert ((tmp_path / "deleted").read_text().split(), ran.returncode) == ([*deleted], code)
 
 
 def test_the_image_and_the_pod_agree_on_an_unprivileged_user():
