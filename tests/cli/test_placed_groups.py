@@ -89,7 +89,8 @@ def test_groups_are_created_found_moved_and_deleted(
         assert run("decommission", "3", "--force", "--json").document["left"] == []
         processes[3].kill()
         assert run("forget-node", "3").code == 0
-        assert "can only get more" in run("resize-group", "jobs", "--replicas", "1").err
+        assert "will have 1 replica after" in run("resize-group", "jobs", "--replicas", "1").out
+        assert "will have 2 voters" in run("resize-group", "directory", "--replicas", "2").out
         text = "group jobs will have 4 replicas after `trioraft rebalance`\n"
         assert run("resize-group", "jobs", "--replicas", "4").out == text
         assert "the last copy of group 'jobs', too: pass --yes" in run("delete-group", "jobs").err

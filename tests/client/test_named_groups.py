@@ -34,9 +34,9 @@ async def test_a_client_has_the_operations_of_a_manager(
         for name in "dbca":
             await client.create_group(name, Jobs, replicas=1)
         assert [group.name for group in await client.list_groups()] == [*"abcd"]
-        await client.resize_group("a", replicas=2)
-        with pytest.raises(PlacementError, match="can only get more"):
-            await client.resize_group("a", replicas=1)
+        for replicas in (3, 2):
+            await client.resize_group("a", replicas=replicas)
+            assert (await manager.find_group("a")).replicas == replicas
         await client.delete_group("b")
         with pytest.raises(GroupNotFoundError, match="there is no group 'b'"):
             await client.delete_group("b")

@@ -114,6 +114,8 @@ async def test_a_group_starts_without_a_node_only_after_the_last_one_is_upgraded
             for node in (one, two):
                 await until(node, "", lambda each: 3 not in each["live"])
 
+        for request in ("first 1", "directory 1"):
+            assert "level 4, not 5" in (await one.report(f"try resize {request}"))["result"]
         await stop_three()
         assert "node 3 is silent" in (await one.report("try create early"))["result"]
         await three.start(old)
@@ -136,5 +138,9 @@ async def test_a_group_starts_without_a_node_only_after_the_last_one_is_upgraded
         await three.stop()
         await three.start(ROOT)
         await agreed(nodes)
+        await three.report("resize directory 1")
+        await agreed(nodes, lambda each: len(each["voters"]) == 1)
+        await three.report("resize directory 3")
+        await agreed(nodes, lambda each: len(each["voters"]) == 3)
         await one.stop()
         assert (await three.report("add"))["result"] == {"first": 2, "second": 2, "third": 2}

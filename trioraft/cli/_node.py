@@ -43,6 +43,7 @@ from ._output import (
     EXIT_OK,
     EXIT_PROBLEM,
     NONE,
+    counted,
     duration,
     finish,
     listed,
@@ -548,8 +549,14 @@ async def create_group(options: Namespace) -> int:
 async def resize_group(options: Namespace) -> int:
     async with connect(options) as connection:
         options.name = await find_name(connection, options.name)
-        await connection.call("resize-group", options.name, options.replicas)
-    text = f"group {options.name} will have {options.replicas} replicas after `trioraft rebalance`"
+        found = await connection.call("resize-group", options.name, options.replicas)
+    count = counted(options.replicas, "replica")
+    text = f"group {options.name} will have {count} after `trioraft rebalance`"
+    if found and found["is_directory"]:  # older nodes return None
+        text = (
+            f"the group directory will have {counted(options.replicas, 'voter')}, as far as live"
+            " nodes allow: `trioraft members directory` lists them"
+        )
     return finish(options, {"name": options.name, "replicas": options.replicas}, [text])
 
 

@@ -290,7 +290,7 @@ class Cluster(DeprecatedClusterMembers, Transactor):
         """See `MultiRaftManager.resize_group`. It requires the ``operate`` right.
 
         Raises:
-            PlacementError: `replicas` is lower than the current target.
+            PlacementError: the change needs a feature level that a node has yet to be upgraded to.
             GroupNotFoundError: no group has this name.
             NotAllowedError, ConfigError, NotLeaderError, TransportError: see `create_group`.
 

@@ -367,14 +367,18 @@ class MultiRaftManager(ManagerBase, Transactor):
         return await self._operations.create_group(name, kind, replicas)
 
     async def resize_group(self, name: str, *, replicas: int) -> None:
-        """Raise a named group's target number of replicas.
+        """Raise or lower a named group's target number of replicas.
 
-        The next `rebalance` adds the members, as far as suitable nodes exist. Call this only when
-        all nodes run a release that has this method, because the group directory stops on older
-        ones.
+        The next `rebalance` adds members, as far as suitable nodes exist, or removes them. Call
+        this only when all nodes run a release that has this method, because the group directory
+        stops on older ones.
+
+        Unless a group has that name, ``"directory"`` sets the number of voters of the group
+        directory, which needs no rebalance.
 
         Raises:
-            PlacementError: `replicas` is lower than the current target.
+            PlacementError: a lower target, or one for the directory, while a node has yet to be
+                upgraded to feature level 5.
             GroupNotFoundError: no group has this name.
             ConfigError, GroupStoppedError: as for `create_group`.
 

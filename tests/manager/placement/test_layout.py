@@ -232,7 +232,7 @@ def test_a_safe_group_does_not_grow_halfway_into_an_unsafe_one() -> None:
     zoned.do("resize", name=next(iter(zoned.directory.names)), replicas=5)
     assert zoned.swaps([1, 2, 3, 4]) == []
     assert zoned.swaps() == [(None, 4), (None, 5)]
-    assert first_moves(zoned.plan(zoned.labels), 1) == []
+    assert first_moves(zoned.directory, zoned.plan(zoned.labels), 1) == []
 
 
 async def test_a_groups_later_move_does_not_overtake_one_that_waits() -> None:

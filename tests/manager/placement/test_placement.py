@@ -406,8 +406,6 @@ async def test_a_cluster_grows_from_one_node(virtual_time: None) -> None:
         with pytest.raises(trioraft.GroupNotFoundError):
             await one.resize_group("job", replicas=3)
         await one.resize_group("jobs", replicas=3)
-        with pytest.raises(trioraft.PlacementError, match="can only get more, not 2"):
-            await one.resize_group("jobs", replicas=2)
         assert {move.into for move in await one.rebalance()} == {2, 3}
         await check(cluster)
         await cluster.crash(1)

@@ -43,7 +43,7 @@ def _add_resize_group(commands: Commands) -> None:
         commands,
         "resize-group",
         "_node:resize_group",
-        "increase the replica count of a named group",
+        "change the replica count of a named group or the directory",
     )
     resize.add_argument("name", metavar="NAME", help=GROUP_HELP)
     resize.add_argument(

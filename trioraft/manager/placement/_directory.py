@@ -42,6 +42,8 @@ from ._layout import Layout, Location
 DIRECTORY_CLASS: Final = "trioraft.Directory"
 """The directory's class name on disk. The dot keeps it distinct from any user class."""
 
+DIRECTORY_NAME: Final = "directory"
+
 ZONES_VERSION: Final = 3
 """The version of the directory that adds zones; the module docstring lists the rest."""
 
@@ -170,6 +172,11 @@ class Directory(Replicated, is_base=True):
     """The desired placement of all named groups. Only `Placement` calls its commands."""
 
     declared_errors = (GroupExistsError, GroupNotFoundError, PlacementError)
+
+    voter_count = 0
+    """The requested number of the directory's own voters, or 0. NB: `__init__` must not set it,
+    because the state of older replicas lacks it.
+    """
 
     def __init__(self) -> None:
         self.nodes: dict[NodeId, NodeRow] = {}
@@ -466,6 +473,25 @@ class Directory(Replicated, is_base=True):
             )
         row["replicas"] = replicas
 
+    @of_library(SIZES_LEVEL)
+    @command
+    def set_replicas(self, name: str, replicas: int) -> bool:
+        """Raise or lower a group's requested replica count, or the directory's number of voters.
+
+        Returns:
+            Whether `name` meant the directory, as it does unless a group has that name.
+
+        Raises:
+            GroupNotFoundError: no group has this name.
+        """
+        if name in self.names:
+            self.groups[self.names[name]]["replicas"] = replicas
+        elif name == DIRECTORY_NAME:
+            self.voter_count = replicas
+        else:
+            raise GroupNotFoundError(_no_group(name))
+        return name not in self.names
+
     @command
     def delete(self, name: str) -> None:
         """Delete a group and all its data.
@@ -525,6 +551,31 @@ class Directory(Replicated, is_base=True):
         self._change(group_id, None, nodes[0])
         self.changing[group_id]["also"] = nodes[1:]
         return True
+
+    @of_library(SIZES_LEVEL)
+    @command
+    def shrink(self, group_id: GroupId, nodes: list[NodeId]) -> bool:
+        """Start removing surplus members in one membership change. Return whether it was accepted.
+
+        See `grow` for why they do not leave one by one.
+        """
+        if not 0 < len(nodes) <= self.surplus(group_id) or any(
+            not self.makes_sense(group_id, out, None)
+            or self.must_wait(group_id, out, None, is_silent=False)
+            for out in nodes
+        ):
+            return False
+        for out in nodes:
+            self._replace(group_id, self.groups[group_id], out, None)
+        self._change(group_id, nodes[0])
+        return True
+
+    def surplus(self, group_id: GroupId) -> int:
+        """Return how many more members a group has than requested, or 0 while it is changing."""
+        row = self.groups.get(group_id)
+        if row is None or group_id in self.changing:
+            return 0
+        return max(0, len(row["nodes"]) - row["replicas"])
 
     def makes_sense(self, group_id: GroupId, out: NodeId | None, into: NodeId | None) -> bool:
         """Return whether a move is valid for the group's current members."""

@@ -18,7 +18,7 @@ from ...group import RaftGroup
 from .._config import PlacementConfig
 from .._parts import NodeParts
 from ._local import applied_index
-from ._moves import first_moves, start_moves
+from ._moves import check_remaining, first_moves, start_moves
 from ._plan import Planner
 from ._progress import MOVES_MAX
 from ._voters import choose_voters
@@ -131,6 +131,7 @@ class DirectoryLeader:
         self, group: RaftGroup, voters: Collection[NodeId], learners: Collection[NodeId]
     ) -> None:
         try:
+            await check_remaining(group, voters, self._me)
             await group.change_membership(voters=voters, learners=learners)
         except RaftError as error:
             self._log_failure("directory", error)
@@ -155,7 +156,7 @@ class DirectoryLeader:
             self._planned = applied, now
             planner = Planner(directory, live, leaving=directory.leaving, gone=gone)
             moves = planner.moves(is_balancing=directory.is_balancing)
-            self._moves = first_moves(moves, MOVES_MAX)
+            self._moves = first_moves(directory, moves, MOVES_MAX)
             if directory.is_balancing and not self._moves and not directory.changing:
                 await directory.balanced()
         self._moves = await start_moves(directory, self._moves, live)

@@ -139,6 +139,15 @@ class Layout:
             added = self.pick(voters, candidates, len(added) - 1, rank)
         return added
 
+    def keep(
+        self, tiers: Iterable[Collection[NodeId]], count: int, rank: Callable[[NodeId], Any]
+    ) -> frozenset[NodeId]:
+        """Return up to `count` nodes with the least skew, using up each tier before the next."""
+        kept = frozenset[NodeId]()
+        for tier in tiers:
+            kept = kept.union(self.pick(kept, tier, count - len(kept), rank))
+        return kept
+
     def best_swap(
         self,
         voters: Collection[NodeId],

@@ -13,7 +13,7 @@ from ...group import RaftGroup, driver_of
 from .._config import NodeContext
 from .._hosting import Hosting
 from .._peers import Peers
-from ._directory import Directory
+from ._directory import DIRECTORY_NAME, Directory
 
 
 class LocalDirectory:
@@ -31,7 +31,7 @@ class LocalDirectory:
         if self.group is None or group_id not in PLACED_IDS:
             return None
         row = self.directory.groups.get(group_id)
-        return "directory" if group_id == DIRECTORY else None if row is None else row["name"]
+        return DIRECTORY_NAME if group_id == DIRECTORY else None if row is None else row["name"]
 
     async def wait(self) -> tuple[Directory, RaftGroup]:
         """Return the replica and its group, once the `Reconciler` can no longer replace it.

@@ -21,7 +21,7 @@ from .._config import PlacementConfig
 from .._hosting import check_machine
 from .._parts import NodeParts
 from ._decommission import Decommissioner
-from ._directory import SIZES_LEVEL, Directory
+from ._directory import DIRECTORY_NAME, SIZES_LEVEL, Directory
 from ._labels import Labels
 from ._local import applied_index
 from ._progress import MOVES_MAX, remaining_moves
@@ -128,12 +128,23 @@ class Placement:
                 " listed, and starts when they can run it"
             )
 
-    async def resize(self, name: str, replicas: int) -> None:
-        """See `MultiRaftManager.resize_group`."""
+    async def resize(self, name: str, replicas: int) -> bool:
+        """See `MultiRaftManager.resize_group`. Return whether `name` meant the directory."""
         _check_request(name, "", replicas)
-        directory, _ = await self._local.wait()
+        directory, group = await self._local.wait()
+        await driver_of(group).retries.catch_up()
+        if (level := calls_of(directory).level) >= SIZES_LEVEL:
+            return await directory.set_replicas(name, replicas)
+        is_directory = name == DIRECTORY_NAME and name not in directory.names
+        if is_directory or replicas < directory.find(name).replicas:
+            change = "be resized" if is_directory else "get fewer replicas"
+            raise PlacementError(
+                f"group {name!r} cannot {change} yet: the group directory is at feature level"
+                f" {level}, not {SIZES_LEVEL}. Upgrade and start all nodes (see `trioraft status`)"
+            )
         await upgrade_to(directory, 2, force=False)  # a later one would fail among older nodes
         await directory.resize(name, replicas)
+        return False
 
     async def delete(self, name: str) -> None:
         """See `MultiRaftManager.delete_group`."""

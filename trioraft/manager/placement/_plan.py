@@ -6,7 +6,7 @@ Moves are planned for these reasons, in this order:
 1. A member has been unreachable for `replace_after`, or is being drained or decommissioned. If
    nothing can replace a drained node, the group shrinks, provided that a majority of `replicas`
    remains. Unless it is forced, a decommission neither shrinks a group nor raises its skew.
-2. A member lacks the group's class, or the group has fewer members than requested.
+2. A member lacks the group's class, or the group has fewer or more members than requested.
 3. Replacing a member lowers the group's skew (`_layout`), and all its members are live.
 4. A node has at least two more groups than another node that could host one of them without
    raising that group's skew.
@@ -15,8 +15,8 @@ Reasons 1 and 3 trigger moves automatically. The others apply during a rebalance
 (`Directory.is_balancing`). Each move for reason 3 or 4 lowers (skew, sum of squared loads), so
 balancing ends, and no move undoes another.
 
-A move replaces a member in one joint consensus, and the missing members of a group join together.
-The only voter sets on the way are therefore those before and after.
+A move replaces a member in one joint consensus, and a group's missing members join together, as
+its surplus members leave together. The only voter sets on the way are those before and after.
 
 A group moves only while a majority of its members is live. Otherwise it cannot change its
 membership, and its remaining replicas must be left alone.
@@ -135,6 +135,7 @@ class Planner:
         self, group_id: GroupId, row: GroupRow, *, is_balancing: bool
     ) -> Iterator[PlannedMove]:
         """Replace the members that should leave the group, and add missing ones."""
+        yield from self._trim(group_id, row, is_balancing=is_balancing)
         while self._has_majority(members := self._members_of(group_id)):
             reasons = {out: self._gone[out] for out in members if out in self._gone}
             for out in members - reasons.keys() if is_balancing else ():
@@ -150,6 +151,25 @@ class Planner:
             for number, into in enumerate(added, len(members)):
                 count = f"{number} of {row['replicas']} replicas"
                 yield self._move(group_id, None, into, f"the group has {count}")
+
+    def _trim(
+        self, group_id: GroupId, row: GroupRow, *, is_balancing: bool
+    ) -> Iterator[PlannedMove]:
+        """Remove surplus members in a rebalance, or once one of the members has to leave."""
+        members, count = self._members_of(group_id), row["replicas"]
+        is_due = is_balancing or not members.isdisjoint(self._gone)
+        if len(members) <= count or not is_due or not self._has_majority(members):
+            return
+        live, rank = members & self._live, preference(self._nodes, group_id)
+        able = {each for each in live if row["class_name"] in self._nodes[each]["classes"]}
+        able.difference_update(row["unbegun"])
+        fit = able - self._gone.keys()
+        tiers = fit | (able & self._careful), able, live, members
+        kept = self._layout.keep(tiers, count, lambda each: (each not in fit, rank(each)))
+        for out in sorted(members - kept):
+            yield self._move(
+                group_id, out, None, f"the group has {len(members)} of {count} replicas"
+            )
 
     def _find_exit(
         self, group_id: GroupId, outs: Collection[NodeId]

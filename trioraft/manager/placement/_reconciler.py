@@ -53,6 +53,7 @@ from ._incarnation import directory_key
 from ._labels import Labels
 from ._leaders import even_leaders
 from ._local import applied_index
+from ._moves import check_remaining
 
 _log = logging.getLogger("trioraft.node")
 
@@ -415,7 +416,9 @@ class Reconciler:
                 await self._choose_version(group, row["class_name"])
                 await self._set_quota(group)
             if former := {*change["anew"]} - {self._me}:
-                await group.change_membership(voters={*row["nodes"]} - former)
+                rest = {*row["nodes"]} - former or group.status().voters - former
+                await group.change_membership(voters=rest)
+            await check_remaining(group, row["nodes"], self._me)
             await group.change_membership(voters=row["nodes"])
             await directory.report(self._me, {}, {group_id: mark})
         except RaftError as error:

@@ -28,13 +28,15 @@ def choose_voters(
     """Return the voters after the next membership change, or `voters` if none is due.
 
     Args:
-        wanted: the configured number of voters.
+        wanted: the configured number of voters, which `Directory.voter_count` overrides.
         unfit: nodes that are being drained or decommissioned, or are presumed dead.
         former: nodes with a new replica, whose previous one must be removed first.
     """
     layout = Layout(directory.locations)
     fit = {*live}.difference(unfit, former, voters, directory.unlocated())
-    if wanted < _VOTERS_MIN <= len(voters.difference(unfit, former)) + len(fit):
+    if directory.voter_count:
+        wanted = directory.voter_count
+    elif wanted < _VOTERS_MIN <= len(voters.difference(unfit, former)) + len(fit):
         wanted = _VOTERS_MIN
 
     def without(outs: Collection[NodeId]) -> frozenset[NodeId]:
@@ -43,6 +45,11 @@ def choose_voters(
 
     careful = {each for each in voters if directory.decommissioned.get(each) is False}
     outs = {*unfit, *former}
+    if 0 < directory.voter_count < len(voters):
+        able = voters.intersection(live).difference(former)
+        tiers = able - (outs - careful), able
+        if len(able) >= wanted:  # otherwise it would go below the count
+            return layout.keep(tiers, wanted, lambda each: (each in outs, each != leader, each))
     chosen = without(outs)
     if len(chosen) < len(voters) or (
         len(chosen) == len(voters) and layout.skew(chosen) > layout.skew(voters)

@@ -65,8 +65,8 @@ def _describe(group: PlacedGroup) -> dict[str, Any]:
     return attrs.asdict(group) | {"nodes": list(group.nodes)}
 
 
-async def resize_group(operations: Operations, name: str, replicas: int) -> None:
-    await operations.placement.resize(name, replicas)
+async def resize_group(operations: Operations, name: str, replicas: int) -> dict[str, bool]:
+    return {"is_directory": await operations.placement.resize(name, replicas)}
 
 
 async def delete_group(operations: Operations, name: str) -> None:
