@@ -73,9 +73,9 @@ async def test_a_client_of_a_node_without_the_class_gets_the_same_error(virtual_
 async def test_the_time_limit_grows_with_the_number_of_new_groups(virtual_time, monkeypatch):
     open_placed = LocalReplicas.open_placed
 
-    async def open_slowly(*arguments):
+    async def open_slowly(*arguments, **options):
         await trio.sleep(70)  # too long for a single group
-        return await open_placed(*arguments)
+        return await open_placed(*arguments, **options)
 
     config = PlacementConfig(objects=[Map], directory=[1])
     async with placing(1, seconds=200, placement=lambda _: config) as cluster:
