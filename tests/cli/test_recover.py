@@ -97,7 +97,7 @@ def test_a_node_becomes_the_only_member(tmp_path: Path, kind: Any) -> None:
     ran = run("recover", home, *ALONE)
     assert (ran.code, ran.err) == (0, "")
     assert "1 group recovered. Next:\n  1. Start node 1 as before." in ran.out
-    assert f"trioraft recover {home} --new-node 2=NEW-DIRECTORY 3=NEW-DIRECTORY" in ran.out
+    assert f"trioraft recover {home} --new-node 2=NEW-DIRECTORY-2 3=NEW-DIRECTORY-3" in ran.out
     document = run("inspect", home, "--json").document["groups"][0]
     assert document["incarnation"] >= 1 << 31
     assert document["configurations"][-1]["voters"] == [1]
@@ -175,7 +175,7 @@ def test_recovery_is_rejected_while_a_majority_responds(tmp_path: Path) -> None:
         assert run("inspect", home, "--json").document["groups"][0]["incarnation"] == 1
         ran = run("recover", home, *ALONE, "--address", f"2={address}", "--force")
         assert ran.code == 0
-        assert "On node 2 (still running): keep a copy" in ran.out
+        assert "Stop node 2 (still running), and repeat" in ran.out
 
 
 def test_only_groups_without_a_majority_are_recreated(tmp_path: Path) -> None:
@@ -195,7 +195,7 @@ def test_only_groups_without_a_majority_are_recreated(tmp_path: Path) -> None:
     assert ran.code == 0
     assert "group g1: UNCHANGED" in ran.out
     assert "group g2: lost its majority" in ran.out
-    assert "Move the old directories of nodes 4 and 5 away" in ran.out
+    assert "To replace nodes 4 and 5, create new directories" in ran.out
     document = run("inspect", home, "--json").document
     left, anew = document["groups"]
     assert (left["incarnation"], left["term"], left["vote"]) == (1, 7, 1)

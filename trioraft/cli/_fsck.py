@@ -44,12 +44,13 @@ from typing import Any
 import attrs
 
 from .._errors import StorageError
-from .._types import EntryId, GroupKey, Index, NodeId, Term
+from .._types import DIRECTORY, EntryId, GroupId, GroupKey, Index, NodeId, Term
 from ..core import Configuration, Outline, has_quorum
 from ..group import judge
-from ..storage import DirectoryReport, GroupReport, inspect_directory, known_commit
+from ..storage import DirectoryReport, Finding, GroupReport, known_commit
 from ..wire import SnapshotManifest
 from ._inspect import finding_document, headline
+from ._names import inspect_with_names, newest_names
 from ._output import (
     EXIT_OK,
     EXIT_PROBLEM,
@@ -59,7 +60,6 @@ from ._output import (
     nodes,
     position,
     print_error,
-    progress,
     size,
 )
 
@@ -393,11 +393,18 @@ class ClusterReport:
     notes: list[str] = attrs.Factory(list)
     contradictions: list[tuple[GroupKey, Contradiction]] = attrs.Factory(list)
     survivors: list[Survivor] = attrs.Factory(list)
+    names: Mapping[GroupId, str] = attrs.Factory(dict)
+
+    def label(self, key: GroupKey) -> str:
+        """Return a group's name, or its key if it has none."""
+        return self.names.get(key.group_id) or str(key)
 
 
-def compare(reports: Sequence[DirectoryReport]) -> ClusterReport:
+def compare(
+    reports: Sequence[DirectoryReport], names: Mapping[GroupId, str] | None = None
+) -> ClusterReport:
     """Compare the directories of the nodes of one cluster."""
-    cluster = ClusterReport()
+    cluster = ClusterReport(names={DIRECTORY: "directory", **(names or {})})
     by_node = _by_node(reports, cluster)
     in_use = [report.base_dir for report in by_node.values() if report.user is not None]
     if in_use:
@@ -422,7 +429,7 @@ def compare(reports: Sequence[DirectoryReport]) -> ClusterReport:
             continue
         for contradiction in find_contradictions(replicas):
             if in_use and contradiction.needs_same_time:
-                cluster.notes.append(f"group {key}: {contradiction.text}")
+                cluster.notes.append(f"group {cluster.label(key)}: {contradiction.text}")
             else:
                 cluster.contradictions.append((key, contradiction))
         if any(group.found.tombstone is None for group in found.values()):
@@ -479,26 +486,33 @@ def _by_node(
 
 
 async def run(options: Namespace) -> int:
-    reports, failures = list[DirectoryReport](), list[str]()
+    inspected, failures = [], list[str]()
     for directory in options.directories:
         try:
-            reports.append(await inspect_directory(directory, deep=True, progress=progress))
+            inspected.append(await inspect_with_names(directory))
         except StorageError as error:
             failures.append(str(error))
             print_error(str(error), error)
-    cluster = compare(reports) if len(options.directories) > 1 else None
+    reports = [report for report, _ in inspected]
+    names = {DIRECTORY: "directory", **(newest_names(inspected) or {})}
+    cluster = compare(reports, names) if len(options.directories) > 1 else None
     count = sum(len(report.findings) for report in reports)
     if cluster is not None:
         count += len(cluster.findings) + len(cluster.contradictions)
-    lines = [line for report in reports for line in _directory_lines(report)]
+    lines = [line for report in reports for line in _directory_lines(report, names)]
     if cluster is not None:
         lines += _cluster_lines(cluster)
     lines += ["", counted(count, "finding") if count else "no findings"]
     code = EXIT_UNUSABLE if failures else EXIT_PROBLEM if count else EXIT_OK
-    return finish(options, _document(reports, failures, cluster, code == EXIT_OK), lines, code)
+    document = _document(reports, failures, cluster, names, code == EXIT_OK)
+    return finish(options, document, lines, code)
 
 
-def _directory_lines(report: DirectoryReport) -> Iterator[str]:
+def _directory_lines(report: DirectoryReport, names: Mapping[GroupId, str]) -> Iterator[str]:
+    def named(finding: Finding) -> str:
+        name = None if finding.group_id is None else names.get(finding.group_id)
+        return f"group {name}: {finding}" if name else str(finding)
+
     yield headline(report)
     living = [group for group in report.groups.values() if group.found.tombstone is None]
     entries = sum(len(group.digests) for group in living)
@@ -516,14 +530,16 @@ def _directory_lines(report: DirectoryReport) -> Iterator[str]:
             f"  warning: IN USE by {report.user}: this is a point-in-time view; stop the node for"
             " a reliable check"
         )
-    yield from (f"  FOUND {each}" for each in report.findings)
-    yield from (f"  note  {each}" for each in report.notes)
+    yield from (f"  FOUND {named(each)}" for each in report.findings)
+    yield from (f"  note  {named(each)}" for each in report.notes)
 
 
 def _cluster_lines(cluster: ClusterReport) -> Iterator[str]:
     yield from ("", "across nodes")
     yield from (f"  FOUND {text}" for text in cluster.findings)
-    yield from (f"  FOUND group {key}: {each.text}" for key, each in cluster.contradictions)
+    yield from (
+        f"  FOUND group {cluster.label(key)}: {each.text}" for key, each in cluster.contradictions
+    )
     yield from (f"  note  {text}" for text in cluster.notes)
     equal = [each for each in cluster.survivors if each.has_everything and len(each.equals) > 1]
     for each in cluster.survivors:
@@ -533,12 +549,12 @@ def _cluster_lines(cluster: ClusterReport) -> Iterator[str]:
                 if each.node_id is None
                 else f"safest survivor is node {each.node_id}, with {each.last}"
             )
-            yield f"  group {each.key}: {who}; {each.text}"
+            yield f"  group {cluster.label(each.key)}: {who}; {each.text}"
     by_nodes: dict[tuple[NodeId, ...], list[Survivor]] = {}
     for each in equal:
         by_nodes.setdefault(each.equals, []).append(each)
     for node_ids, survivors in sorted(by_nodes.items()):
-        names = ", ".join(str(each.key) for each in survivors[:10]) + (
+        names = ", ".join(cluster.label(each.key) for each in survivors[:10]) + (
             f" and {len(survivors) - 10:,} more" if len(survivors) > 10 else ""
         )
         yield (
@@ -551,6 +567,7 @@ def _document(
     reports: Sequence[DirectoryReport],
     failures: Sequence[str],
     cluster: ClusterReport | None,
+    names: Mapping[GroupId, str],
     is_well: bool,
 ) -> dict[str, Any]:
     document: dict[str, Any] = {
@@ -570,6 +587,7 @@ def _document(
             for report in reports
         ],
         "unreadable": list(failures),
+        "names": {str(group_id): name for group_id, name in sorted(names.items())},
     }
     if cluster is not None:
         document["cluster"] = {

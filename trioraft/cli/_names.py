@@ -15,9 +15,8 @@ import trio
 from .._errors import GroupNotFoundError, NotAllowedError, RaftError
 from .._types import NOTHING, GroupId
 from ..client import Connection
-from ..core import Entry
-from ..manager import DIRECTORY, replay_names
-from ..storage import inspect_directory
+from ..manager import DIRECTORY, StoredDirectory
+from ..storage import DirectoryReport, inspect_directory
 from ..wire import SnapshotBytesError
 from ._arguments import loose_id
 from ._node import read_groups
@@ -62,40 +61,50 @@ def _choices(names: Collection[str]) -> str:
     return f"the names are {listed([*sorted(names)[:_NAMES_SHOWN], *more])}"
 
 
-def replay(snapshot: bytes, entries: Iterable[Entry]) -> dict[str, GroupId] | None:
-    """Return the names in a copy of the group directory, or None if it is unreadable."""
-    try:
-        return replay_names(snapshot, entries)
-    except (SnapshotBytesError, RaftError):
-        return None
+async def inspect_with_names(path: str) -> tuple[DirectoryReport, StoredDirectory | None]:
+    """Verify a data directory completely, and replay its group directory if that is intact."""
+    report = await inspect_directory(path, deep=True, progress=progress, keep=DIRECTORY)
+    found = report.groups.get(DIRECTORY)
+    if found is None or found.is_damaged or found.entries is None:
+        return report, None
+    durable, kept = found.found.durable, found.entries
+    entries = [kept[at] for at in takewhile(kept.__contains__, count(durable.snapshot.index + 1))]
+    snapshot = b""
+    for file in found.snapshots:
+        if file.at == durable.snapshot:
+            with suppress(OSError):  # a running node may have replaced it
+                snapshot = await trio.Path(file.path).read_bytes()
+    if snapshot or (entries and durable.snapshot == NOTHING):
+        with suppress(SnapshotBytesError, RaftError):
+            return report, StoredDirectory(snapshot, entries)
+    return report, None
+
+
+def newest_names(
+    inspected: Iterable[tuple[DirectoryReport, StoredDirectory | None]],
+) -> dict[GroupId, str] | None:
+    """Return the names in the most up-to-date group directory, or None if none is intact."""
+    found = {
+        (group.key, group.found.durable.outline.last): stored.listing.names
+        for report, stored in inspected
+        if stored is not None and (group := report.groups[DIRECTORY]).key is not None
+    }
+    return found[max(found)] if found else None
+
+
+def ids_by_names(
+    groups: Iterable[GroupId | str], names: Mapping[GroupId, str] | None, where: str
+) -> list[GroupId]:
+    """Like `ids_of`, for names by id."""
+    return ids_of(groups, None if names is None else {names[each]: each for each in names}, where)
 
 
 async def ids_in_directories(
     groups: Sequence[GroupId | str], directories: Sequence[str]
 ) -> list[GroupId]:
     """Resolve names with the most up-to-date group directory in these data directories."""
-    newest, names = NOTHING, None
-    for path in directories if has_name(groups) else ():
-        report = await inspect_directory(path, deep=True, progress=progress, keep=DIRECTORY)
-        found = report.groups.get(DIRECTORY)
-        if found is None or found.is_damaged or found.entries is None:
-            continue
-        durable, kept = found.found.durable, found.entries
-        indexes = takewhile(kept.__contains__, count(durable.snapshot.index + 1))
-        entries = [kept[index] for index in indexes]
-        last = entries[-1].id if entries else durable.snapshot
-        if last <= newest:
-            continue
-        snapshot = b""
-        for file in found.snapshots:
-            if file.at == durable.snapshot:
-                with suppress(OSError):  # a running node may have replaced it
-                    snapshot = await trio.Path(file.path).read_bytes()
-        if snapshot or durable.snapshot == NOTHING:
-            replayed = replay(snapshot, entries)
-            if replayed is not None:
-                newest, names = last, replayed
-    return ids_of(groups, names, listed(directories))
+    inspected = [await inspect_with_names(path) for path in directories if has_name(groups)]
+    return ids_by_names(groups, newest_names(inspected), listed(directories))
 
 
 async def ids_on_node(groups: Sequence[GroupId | str], connection: Connection) -> list[GroupId]:

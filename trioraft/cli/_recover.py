@@ -1,16 +1,12 @@
 """``trioraft recover``: forced recovery of groups that have permanently lost their majority.
 
-The command verifies the directories completely, probes the other members, and builds a plan.
-Nothing changes until the operator confirms it. `storage.offline._rebuild` then re-creates the
-groups. Running the command again finishes an interrupted recovery.
+The command verifies the directories completely, probes the other members, and builds a plan
+(`_recovery`). Nothing changes until the operator confirms it. `storage.offline._rebuild` then
+re-creates the groups. The group directory comes last, and then the stale replicas are set aside.
+Each step leaves a state from which the same command plans the rest.
 
-A group is left unchanged if:
-
-* the intact replicas in the directories and the responding members form a quorum;
-* this node is already its only member, which makes the command idempotent;
-* none of its replicas in the directories is intact.
-
-``--new-node`` creates the data directories of nodes that will join the recovered groups.
+``--survey`` writes the file that stands for a directory on other hosts. ``--new-node`` creates the
+data directories of nodes that will join the recovered groups.
 """
 
 from __future__ import annotations
@@ -19,26 +15,25 @@ import os
 import secrets
 import sys
 from argparse import Namespace
-from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any, Final, Literal, TypeAlias
+from typing import Final
 from zlib import crc32
 
 import attrs
 import trio
 
 from .._errors import ConfigError, TransportError
-from .._types import PLACED_IDS, EntryId, GroupId, GroupKey, Index, Member, NodeId
+from .._types import DIRECTORY, PLACED_IDS, GroupId, GroupKey, Index, Member, NodeId
 from ..client import connect_node
-from ..core import Configuration, has_quorum
+from ..core import Configuration
+from ..manager import DIRECTORY_CLASS, StoredDirectory
 from ..storage import (
     DirectoryReport,
     DirectoryStorage,
     FileStorage,
     GroupRecord,
-    GroupReport,
     NodeRecord,
     RealDisk,
     Renewal,
@@ -47,25 +42,27 @@ from ..storage import (
     at_work,
     has_copies,
     inspect_directory,
-    known_commit,
     make_directories,
 )
 from ..transport import TcpTransportConfig, TlsConfig, check_distinct
 from ._connect import certificates_in
 from ._floor import choose_floor, floor_lines
-from ._fsck import compare, present_members
-from ._names import ids_in_directories
+from ._fsck import compare
+from ._names import ids_by_names, inspect_with_names, newest_names
 from ._output import (
     EXIT_OK,
     EXIT_PROBLEM,
     RefusedError,
     counted,
     finish,
+    listed,
     nodes,
-    position,
     print_line,
     progress,
 )
+from ._recovery._plan import GroupPlan, Plan, make_plan, members_of
+from ._recovery._survey import Survey, read_survey, survey_of, write_survey
+from ._recovery._text import groups_document, next_steps, plan_lines, warnings
 
 PROBE_TIMEOUT: Final = 3.0
 """How long to wait for a member to respond."""
@@ -75,17 +72,30 @@ IN_DOUBT: Final = (
     " resolve what it lists with `trioraft settle`."
 )
 
-GROUPS_SHOWN: Final = 50
+
+@attrs.frozen
+class Local:
+    """A data directory on this host."""
+
+    report: DirectoryReport
+    stored: StoredDirectory | None
+    survey: Survey
 
 
 async def run(options: Namespace) -> int:
+    if options.survey is not None:
+        return await _write_survey(options)
     if not options.as_only_voter and not options.new_node:
-        raise ConfigError("pass --as-only-voter, or --new-node NODE=DIR")
+        raise ConfigError("pass --as-only-voter, or --new-node NODE=DIR, or --survey FILE")
     check_distinct(dict(options.address), "--address")
     targets = directories_of(options.new_node)
-    code = await _recover(options) if options.as_only_voter else EXIT_OK
+    files = [path for path in options.directories if await trio.Path(path).is_file()]
+    paths = [path for path in options.directories if path not in files]
+    if not paths:
+        raise ConfigError(f"{files[0]} is not a directory: pass a node's data directory too")
+    code = await _recover(options, paths, files) if options.as_only_voter else EXIT_OK
     if targets and code == EXIT_OK and not options.dry_run:
-        keys = await make_joining(await inspect_directory(options.directories[0]), targets)
+        keys = await make_joining(await inspect_directory(paths[0]), targets)
         for node_id, path in targets.items() if not options.json else ():
             print_line(
                 f"{path}: node {node_id} joins {counted(len(keys), 'group')} when it starts there"
@@ -93,51 +103,101 @@ async def run(options: Namespace) -> int:
     return code
 
 
-async def _recover(options: Namespace) -> int:
-    base_dir = options.directories[0]
+async def _write_survey(options: Namespace) -> int:
+    if len(options.directories) > 1 or options.as_only_voter or options.new_node or options.group:
+        raise ConfigError("--survey takes one directory, and no other action or --group")
+    [base_dir] = options.directories
+    if has_copies(base_dir):
+        raise RefusedError(f"{base_dir}: a recovery was interrupted here: run it again first")
+    [local] = (await _inspect([base_dir], force=False)).values()
+    node_id = local.survey.node_id
+    if not options.dry_run:
+        await write_survey(local.survey, options.survey)
+    text = (
+        f"{options.survey}: the survey of node {node_id}. Keep the node stopped. Copy the surveys"
+        " of all survivors to each of their hosts, and pass them after DIR to `trioraft recover`."
+    )
+    return finish(options, {"directory": base_dir, "node_id": node_id}, [text])
+
+
+async def _recover(options: Namespace, paths: Sequence[str], files: Sequence[str]) -> int:
     recovered: dict[GroupId, GroupKey] = {}
     floor = choose_floor(options)
-    if has_copies(base_dir):
+    for path in filter(has_copies, paths):
         if options.dry_run:
             raise RefusedError(
-                f"{base_dir}: a recovery was interrupted here: run it again without --dry-run"
+                f"{path}: a recovery was interrupted here: run it again without --dry-run"
             )
-        recovered = await execute(await inspect_directory(base_dir), {}, floor)
-    options.group = await ids_in_directories(options.group, options.directories)
-    plan = await make_plan(
-        [
-            await inspect_directory(directory, deep=True, progress=progress)
-            for directory in options.directories
-        ],
-        options,
-    )
+        async with AsyncExitStack() as stack:
+            renewal = await _open(stack, await inspect_directory(path), floor)
+            await renewal.finish()
+            recovered |= renewal.renewed
+    here = await _inspect(paths, force=options.force)
+    me, home = next(iter(here.items()))
+    surveys = await _surveys(here, files)
+    names = newest_names((each.report, each.stored) for each in here.values())
+    if files:  # all hosts must agree
+        names = make_plan(surveys, {}, None, (), force=True).listing.names
+    chosen = ids_by_names(options.group, names, listed(options.directories))
+    members = members_of(surveys.values()) - surveys.keys()
+    known = sorted((at, each) for one in surveys.values() for each, at in one.addresses.items())
+    places = {each: address for (_, address), each in known} | dict(options.address)
+    asked = {node_id: places[node_id] for node_id in sorted(members) if node_id in places}
+    tls = certificates_in(options.certificates) if options.certificates else None
+    answering = await probe_members(asked, home.survey.cluster_id, tls)
+    silent, unasked = sorted(asked.keys() - answering.keys()), sorted(members - asked.keys())
+    plan = make_plan(surveys, answering, None if files else me, chosen, force=options.force)
     lost = plan.those("recover")
+    if files and (numbered := [group for group in lost if group.id not in PLACED_IDS]):
+        raise RefusedError(
+            f"group {numbered[0].id} is a numbered group, which cannot be recovered from surveys:"
+            " copy the survivors' directories to one host, and pass those"
+        )
     if not options.json:
-        for line in plan_lines(plan):
+        for node_id, local in here.items():
+            cluster_id = local.survey.cluster_id
+            print_line(f"{local.report.base_dir}: node {node_id} of cluster {cluster_id!r}")
+        for line in plan_lines(plan, silent, unasked):
             print_line(line)
         if recovered:
             print_line(f"{counted(len(recovered), 'group')} of an interrupted recovery finished")
-        if lost:
-            print_line(split_brain_warning(plan))
-    if lost and not options.dry_run:
-        question = (
-            f"Re-create {counted(len(lost), 'group')} with node {plan.node_id} as the only member?"
-        )
-        if not options.yes and not _confirm(question):
+        for line in warnings(plan) if lost else ():
+            print_line(line)
+    lines, steps = list[str](), list[str]()
+    has_stale = any(_stale(plan, local) for local in here.values())
+    if not options.dry_run and (lost or has_stale or plan.recreated()):
+        if (lost or has_stale) and not options.yes and not _confirm(_question(lost)):
             raise RefusedError("nothing was changed")
-        sources = {group.key.group_id: plan.reports[group.source] for group in lost}
-        recovered |= await execute(plan.home, sources, floor)
-    has_new = bool(recovered or plan.those("done")) and not options.dry_run
-    steps = next_steps(plan) if has_new else []
-    lines = list[str]()
-    if recovered:
-        lines += floor_lines(floor, (group.last.index for group in lost if group.last))
+        renewed, kept = await execute(plan, here, floor)
+        recovered |= renewed
+        base_dirs = {node_id: local.report.base_dir for node_id, local in here.items()}
+        steps = [*next_steps(plan, base_dirs, files), IN_DOUBT]
+        if recovered:
+            lines += floor_lines(floor, (group.last.index for group in lost if group.last))
+        lines += [f"Replicas that were replaced are kept in {path}" for path in kept]
         lines.append(f"{counted(len(recovered), 'group')} recovered. Next:")
         lines += [f"  {number}. {step}" for number, step in enumerate(steps, 1)]
-    is_refused = bool(plan.those("alive")) and not lost and not recovered
+    is_refused = bool(plan.those("alive")) and not (recovered or has_stale or plan.recreated())
     code = EXIT_PROBLEM if is_refused or plan.those("damaged") else EXIT_OK
-    document = {**_document(plan, recovered, steps), "token_floor": floor if recovered else None}
+    document = {
+        "directory": home.report.base_dir,
+        "node_id": me,
+        "groups": groups_document(plan, recovered),
+        "answering": answering,
+        "silent": silent,
+        "not_asked": unasked,
+        "next": steps,
+        "token_floor": floor if recovered else None,
+    }
     return finish(options, document, lines, code)
+
+
+def _question(lost: Sequence[GroupPlan]) -> str:
+    if not lost:
+        return "Set aside the replicas that an earlier recovery has replaced?"
+    targets = {group.voters[0] for group in lost}
+    who = nodes(targets) if len(targets) == 1 else f"one of {nodes(targets)}"
+    return f"Re-create {counted(len(lost), 'group')} with {who} as the only member?"
 
 
 def _confirm(question: str) -> bool:
@@ -156,54 +216,7 @@ def _confirm(question: str) -> bool:
     return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
-# --- the plan -------------------------------------------------------------------------------------
-
-Verdict: TypeAlias = Literal["recover", "done", "alive", "damaged"]
-
-
-@attrs.frozen
-class GroupPlan:
-    """The decision for one group."""
-
-    key: GroupKey
-    verdict: Verdict
-    text: str
-    source: NodeId = 0
-    """The node with the most up-to-date log, or 0 if no replica is intact."""
-    last: EntryId | None = None
-    """The last entry of that log."""
-    commit: Index = 0
-    """The highest index that is known to be committed."""
-    members: tuple[NodeId, ...] = ()
-
-
-@attrs.define(eq=False)
-class Plan:
-    """The decisions for all groups of one node."""
-
-    home: DirectoryReport
-    """The directory of the surviving node."""
-    reports: Mapping[NodeId, DirectoryReport]
-    groups: list[GroupPlan]
-    answering: Mapping[NodeId, str]
-    silent: Sequence[NodeId]
-    """Members that were probed and did not respond."""
-    unasked: Sequence[NodeId]
-    """Members whose address is not known."""
-
-    @property
-    def node_id(self) -> NodeId:
-        return node_of(self.home).node_id
-
-    def those(self, verdict: Verdict) -> list[GroupPlan]:
-        return [group for group in self.groups if group.verdict == verdict]
-
-    def others(self) -> list[NodeId]:
-        """Return the other members of the groups to recover. After an earlier recovery they are
-        unknown, so return all peers.
-        """
-        members = {member for group in self.those("recover") for member in group.members}
-        return sorted((members or {*self.home.peers}) - {self.node_id})
+# --- the inputs -----------------------------------------------------------------------------------
 
 
 def node_of(report: DirectoryReport) -> NodeRecord:
@@ -215,52 +228,23 @@ def node_of(report: DirectoryReport) -> NodeRecord:
     return report.node
 
 
-async def make_plan(reports: Sequence[DirectoryReport], options: Namespace) -> Plan:
-    """Inspect the directories, probe the members, and decide about each group. The first directory
-    is that of the surviving node.
+async def _inspect(paths: Sequence[str], *, force: bool) -> dict[NodeId, Local]:
+    """Verify the directories, and return them by node, in order.
 
     Raises:
         RefusedError: the directories are unusable or inconsistent.
     """
-    by_node = _by_node(reports, force=options.force)
-    home, found = node_of(reports[0]), _newest(by_node)
-    if missing := sorted({*options.group} - found.keys()):
-        raise RefusedError(f"there is no group {missing[0]} in these directories")
-    chosen = [found[group_id] for group_id in sorted({*options.group} or found)]
-    members = {
-        member
-        for _, replicas in chosen
-        for group in replicas.values()
-        if group.configurations
-        for member in group.configurations[-1][1].voter_ids()
-    } - by_node.keys()
-    peers = [peer for report in reports for peer in report.peers.values() if peer.address]
-    peers.sort(key=lambda peer: peer.address_version)
-    places = {**{peer.node_id: peer.address for peer in peers}, **dict(options.address)}
-    asked = {node_id: places[node_id] for node_id in sorted(members) if node_id in places}
-    tls = certificates_in(options.certificates) if options.certificates else None
-    answering = await probe_members(asked, home.cluster_id, tls)
-    return Plan(
-        reports[0],
-        by_node,
-        [
-            plan_group(key, replicas, home.node_id, answering, force=options.force)
-            for key, replicas in chosen
-        ],
-        answering,
-        sorted(asked.keys() - answering.keys()),
-        sorted(members - asked.keys()),
-    )
-
-
-def _by_node(reports: Sequence[DirectoryReport], *, force: bool) -> dict[NodeId, DirectoryReport]:
-    for report in reports:
-        node_of(report)
+    inspected = [await inspect_with_names(path) for path in paths]
+    found = dict[NodeId, Local]()
+    for report, stored in inspected:
+        node = node_of(report)
         if report.user is not None:
             raise RefusedError(
                 f"{report.base_dir} is in use by {report.user}: stop that node first"
             )
-    cluster = compare(reports)
+        survey = survey_of(report, node, stored.listing if stored else None)
+        found[node.node_id] = Local(report, stored, survey)
+    cluster = compare([report for report, _ in inspected], newest_names(inspected))
     if cluster.findings:
         raise RefusedError(f"{cluster.findings[0]}. Name directories of one cluster, each once")
     # NB: ignore the invariants that assume one point in time. An old copy of a disk is better than
@@ -269,26 +253,46 @@ def _by_node(reports: Sequence[DirectoryReport], *, force: bool) -> dict[NodeId,
     if against and not force:
         key, contradiction = against[0]
         raise RefusedError(
-            f"the directories contradict each other in group {key}: {contradiction.text}. Pass"
-            " only the surviving node's directory, or --force to use the most up-to-date log"
-            " anyway"
+            f"the directories contradict each other in group {cluster.label(key)}:"
+            f" {contradiction.text}. Leave out the directory that is wrong, or pass --force with"
+            " --group to use the most up-to-date log anyway"
         )
-    return {node_of(report).node_id: report for report in reports}
+    return found
 
 
-Replicas: TypeAlias = dict[NodeId, GroupReport]
+async def _surveys(here: Mapping[NodeId, Local], files: Sequence[str]) -> dict[NodeId, Survey]:
+    """Return the surveys to plan from: those in the files if there are any, so that the plan is the
+    same on every host and in every run.
 
-
-def _newest(reports: Mapping[NodeId, DirectoryReport]) -> dict[GroupId, tuple[GroupKey, Replicas]]:
-    """Return the newest incarnation of each group, with its replicas. Removed groups are
-    skipped.
+    Raises:
+        RefusedError: the files do not match each other or the directories.
     """
-    found: dict[GroupKey, Replicas] = {}
-    for node_id, report in reports.items():
-        for group_id, group in report.groups.items():
-            if group.found.tombstone is None:
-                found.setdefault(group.key or GroupKey(group_id), {})[node_id] = group
-    return {key.group_id: (key, found[key]) for key in sorted(found)}
+    if not files:
+        return {node_id: local.survey for node_id, local in here.items()}
+    surveys, cluster_id = dict[NodeId, Survey](), next(iter(here.values())).survey.cluster_id
+    for path in files:
+        survey = await read_survey(path)
+        if survey.cluster_id != cluster_id:
+            raise RefusedError(f"{path} is from cluster {survey.cluster_id!r}, not {cluster_id!r}")
+        if surveys.setdefault(survey.node_id, survey) is not survey:
+            raise RefusedError(f"{path} is a second survey of node {survey.node_id}: pass only one")
+    for node_id, local in here.items():
+        base_dir, then = local.report.base_dir, surveys.get(node_id)
+        if then is None or then.store_id != local.survey.store_id:
+            raise RefusedError(
+                f"pass the survey of {base_dir} too, so that all hosts plan from the same files:"
+                f" trioraft recover {base_dir} --survey node-{node_id}.survey"
+            )
+        for group_id, now in local.survey.replicas.items():
+            old = then.replicas.get(group_id)
+            # An earlier run may have re-created the group, or set it aside.
+            is_new = now.key.is_drawn and (old is None or now.key > old.key)
+            if now.state in ("intact", "corrupt") and now != old and not is_new:
+                raise RefusedError(
+                    f"{base_dir} has changed since its survey, so the node has run: stop all"
+                    " survivors, and write all surveys again"
+                )
+    return surveys
 
 
 async def probe_members(
@@ -327,171 +331,98 @@ async def probe_members(
     return found
 
 
-def plan_group(
-    key: GroupKey, replicas: Replicas, home: NodeId, answering: Iterable[NodeId], *, force: bool
-) -> GroupPlan:
-    """Decide whether to recover a group, and from which replica."""
-    intact = {
-        node_id: group
-        for node_id, group in replicas.items()
-        if not group.is_damaged and group.found.record and not group.found.record.awaits_number
-    }
-    if not intact:
-        text = "no replica here is intact: add the directory of another member"
-        return GroupPlan(key, "damaged", text)
-    # The most up-to-date log (paper 5.4.1) has everything that any of them knows to be committed.
-    best = max(intact, key=lambda each: (intact[each].found.durable.outline.last, each == home))
-    last = intact[best].found.durable.outline.last
-    commit = max(known_commit(group.found) for group in replicas.values())
-    configuration = intact[best].configurations[-1][1]
-    there = present_members(configuration, intact) | {*answering}
-    verdict: Verdict = "recover"
-    if best == home and configuration.members() == (home,):
-        verdict, text = "done", f"node {home} is the only member"
-    elif not force and has_quorum(configuration, there):
-        voters = there & {*configuration.voter_ids()}
-        verdict, text = "alive", f"{nodes(voters)} are a majority: start them, and nothing is lost"
-    elif commit > last.index:
-        text = f"committed entries {last.index + 1} to {commit} are lost, and possibly more"
-    else:
-        text = f"known to be committed up to {commit}"
-        if commit < last.index:
-            text += (
-                f"; entries {commit + 1} to {last.index} may never have been acknowledged, but"
-                " will be committed"
-            )
-        text += f"; any entries after {last} on other nodes are lost"
-    return GroupPlan(key, verdict, text, best, last, commit, configuration.members())
-
-
-# --- printing the plan ----------------------------------------------------------------------------
-
-_VERDICTS: Final[dict[Verdict, str]] = {
-    "recover": "lost its majority",
-    "done": "needs nothing",
-    "alive": "UNCHANGED",
-    "damaged": "CORRUPT",
-}
-
-
-def plan_lines(plan: Plan) -> Iterator[str]:
-    yield f"{plan.home.base_dir}: node {plan.node_id} of cluster {node_of(plan.home).cluster_id!r}"
-    for group in plan.groups[:GROUPS_SHOWN]:
-        log = "" if group.last is None else f", log up to {group.last}"
-        where = "" if group.source in (0, plan.node_id) else f" of node {group.source}"
-        yield f"  group {group.key}: {_VERDICTS[group.verdict]}{log}{where}; {group.text}"
-    if (more := len(plan.groups) - GROUPS_SHOWN) > 0:
-        rest = Counter(group.verdict for group in plan.groups[GROUPS_SHOWN:])
-        kinds = ", ".join(f"{count:,} {_VERDICTS[verdict]}" for verdict, count in rest.items())
-        yield f"  and {more:,} more groups: {kinds}; --json lists them all"
-    for node_id, answer in sorted(plan.answering.items()):
-        yield f"  node {node_id} is alive: {answer}"
-    if plan.silent:
-        yield f"  {nodes(plan.silent)}: no response"
-    if plan.unasked:
-        yield (
-            f"  {nodes(plan.unasked)}: not probed, because no address is known; pass --address"
-            f" {plan.unasked[0]}=HOST:PORT"
-        )
-
-
-def split_brain_warning(plan: Plan) -> str:
-    """Return the split-brain warning that precedes the confirmation."""
-    others = plan.others()
-    return (
-        "Make sure that the old replicas of these groups on"
-        f" {nodes(others) if others else 'other nodes'} never run again. Otherwise the old and the"
-        " new groups could accept different writes (split brain)."
-    )
-
-
-def next_steps(plan: Plan) -> list[str]:
-    """Return the operator's next steps after a recovery, in order."""
-    base_dir, me, others = plan.home.base_dir, plan.node_id, plan.others()
-    running = [node_id for node_id in others if node_id in plan.answering]
-    gone = [node_id for node_id in others if node_id not in plan.answering]
-    steps = [f"Start node {me} as before. It serves these groups alone."]
-    numbered = [group for group in plan.groups if group.key.group_id not in PLACED_IDS]
-    if running:
-        rejoin = "add_group(ID, join=True, incarnation=NEW)" if numbered else "restart the node"
-        steps.append(
-            f"On {nodes(running)} (still running): keep a copy of the data directory. Then call"
-            f" remove_group(ID, force=True) for each of these groups, and {rejoin}."
-        )
-    if gone:
-        rest = " ".join(f"{node_id}=NEW-DIRECTORY" for node_id in gone)
-        steps.append(
-            f"Move the old directories of {nodes(gone)} away, if there are any, together with any"
-            " state that their state machines store elsewhere. Keep them until the recovery is"
-            " verified."
-        )
-        steps += [
-            f"Create new ones: trioraft recover {base_dir} --new-node {rest}",
-            f"Start {nodes(gone)} there, as before.",
-        ]
-    if others and len(numbered) < len(plan.groups):
-        steps.append("Placement adds them to the named groups again: watch `trioraft status`.")
-    if others and numbered:
-        which = "numbered group" if len(numbered) < len(plan.groups) else "group"
-        voters = ",".join(map(str, sorted([me, *others])))
-        steps.append(f"Add them to each {which}: trioraft change-members GROUP --voters {voters}")
-    return [*steps, IN_DOUBT]
-
-
-def _document(plan: Plan, recovered: Mapping[GroupId, GroupKey], steps: Sequence[str]) -> Any:
-    new = {group_id: key.incarnation for group_id, key in recovered.items()}
-    return {
-        "directory": plan.home.base_dir,
-        "node_id": plan.node_id,
-        "groups": [
-            {
-                "group": group.key.group_id,
-                "incarnation": group.key.incarnation,
-                "verdict": group.verdict,
-                "text": group.text,
-                "source": group.source or None,
-                "last": group.last and position(group.last),
-                "committed": group.commit,
-                "new_incarnation": new.get(group.key.group_id),
-            }
-            for group in plan.groups
-        ],
-        "answering": plan.answering,
-        "silent": plan.silent,
-        "not_asked": plan.unasked,
-        "next": steps,
-    }
-
-
 # --- executing the plan ---------------------------------------------------------------------------
 
 
-async def execute(
-    home: DirectoryReport, sources: Mapping[GroupId, DirectoryReport], floor: Index
-) -> dict[GroupId, GroupKey]:
-    """Re-create groups in `home`, each from its source directory, which may be `home` itself.
-    Finish any interrupted recovery first. Return the new group keys.
+async def _open(stack: AsyncExitStack, report: DirectoryReport, floor: Index) -> Renewal:
+    node, storage = node_of(report), storage_kind(report)(StorageConfig(base_dir=report.base_dir))
+    await stack.enter_async_context(at_work(storage, node.node_id, node.cluster_id))
+    return Renewal(
+        storage,
+        RealDisk(),
+        node.node_id,
+        node.cluster_id,
+        secrets.randbelow,
+        lambda key: progress(f"group {key} recovered", 0),
+        floor,
+    )
+
+
+def _stale(plan: Plan, local: Local) -> list[GroupPlan]:
+    """Return the groups whose replica in a directory has yet to be set aside. A corrupt one cannot
+    be copied and cannot run, so it stays.
     """
-    storages: dict[DirectoryReport, DirectoryStorage] = {}
+    me, replicas = local.survey.node_id, local.survey.replicas
+    return [
+        group
+        for group in plan.groups
+        if me in group.stale
+        and replicas[group.id].state in ("intact", "empty")
+        and replicas[group.id].key <= group.key
+    ]
+
+
+async def execute(
+    plan: Plan, here: Mapping[NodeId, Local], floor: Index
+) -> tuple[dict[GroupId, GroupKey], list[str]]:
+    """Carry out the part of a plan that concerns these directories. Return the new group keys, and
+    the files with the replicas that were set aside.
+    """
+    keys, kept = dict[GroupId, GroupKey](), list[str]()
+    pending = [
+        group
+        for group in plan.those("recover")
+        if group.source in here and here[group.source].survey.replicas[group.id].key == group.key
+    ]
     async with AsyncExitStack() as stack:
-        for report in {home, *sources.values()}:
-            node, kind = node_of(report), storage_kind(report)
-            storages[report] = kind(StorageConfig(base_dir=report.base_dir))
-            await stack.enter_async_context(
-                at_work(storages[report], node.node_id, node.cluster_id)
+        opened = {at: await _open(stack, local.report, floor) for at, local in here.items()}
+
+        async def set_aside(node_id: NodeId, *, is_target: bool) -> None:
+            stale = _stale(plan, here[node_id])
+            if ids := [group.id for group in stale if (node_id in group.voters) == is_target]:
+                kept.append(await opened[node_id].set_aside(ids))
+
+        for node_id, renewal in opened.items():
+            await set_aside(node_id, is_target=True)
+            mine = [each for each in pending if each.voters == (node_id,) and each.id != DIRECTORY]
+            await renewal.recover({group.id: opened[group.source].storage for group in mine})
+            keys |= renewal.renewed
+        for group in pending:
+            stored = here[group.source].stored
+            if group.id == DIRECTORY and stored is not None and group.last is not None:
+                locations = plan.locations | {
+                    each: plan.locations[each]._replace(incarnation=keys[each].incarnation)
+                    for each in keys.keys() & plan.locations.keys()
+                }
+                state = stored.recover(locations, plan.survivors(), group.key, group.last)
+                renewal = opened[group.voters[0]]
+                await renewal.recover({DIRECTORY: opened[group.source].storage}, {DIRECTORY: state})
+                keys |= renewal.renewed
+        for node_id, renewal in opened.items():
+            await set_aside(node_id, is_target=False)
+            await _join(renewal, plan, keys)
+            await renewal.forget_stores(
+                plan.survivors(), has_new_directory=plan.has_new_directory()
             )
-        renewal = Renewal(
-            storages[home],
-            RealDisk(),
-            node_of(home).node_id,
-            node_of(home).cluster_id,
-            secrets.randbelow,
-            lambda key: progress(f"group {key} recovered", 0),
-            floor,
+    return keys, kept
+
+
+async def _join(renewal: Renewal, plan: Plan, keys: Mapping[GroupId, GroupKey]) -> None:
+    """Give a node empty replicas in place of its stale ones, so that the application opens the new
+    incarnations. Placement does that for named groups, and for the directory if its key is unknown.
+    """
+    for group in plan.recreated():
+        key = keys.get(group.id) if group.verdict == "recover" else group.key
+        is_due = renewal.node_id in group.stale and (
+            group.id == DIRECTORY or group.id not in PLACED_IDS
         )
-        await renewal.recover({group_id: storages[report] for group_id, report in sources.items()})
-        await renewal.forget_stores()
-        return renewal.renewed
+        if key and is_due and (old := renewal.storage.recovered[group.id].tombstone) and old < key:
+            await renewal.storage.create_group(_joining(key, renewal.node_id))
+
+
+def _joining(key: GroupKey, node_id: NodeId) -> GroupRecord:
+    name = DIRECTORY_CLASS if key.group_id == DIRECTORY else ""
+    return GroupRecord(key, Member(node_id), Configuration(()), awaits_number=True, class_name=name)
 
 
 def storage_kind(report: DirectoryReport) -> type[WalStorage | FileStorage]:
@@ -548,13 +479,12 @@ async def make_joining(report: DirectoryReport, targets: Mapping[NodeId, str]) -
     node = node_of(report)
     if node.node_id in targets:
         raise RefusedError(f"node {node.node_id} is the surviving node: list only the others")
-    classes = {
-        group.key: group.found.record.class_name if group.found.record else ""
-        for group in report.groups.values()
-        if group.key is not None and group.key.is_drawn and group.found.tombstone is None
-    }
-    keys = sorted(classes)
-    if not keys:
+    drawn = [group for group in report.groups.values() if group.key and group.key.is_drawn]
+    directory = report.groups.get(DIRECTORY)
+    # A recovery on another host leaves only a tombstone of the group directory here.
+    if not any(group.found.tombstone is None for group in drawn) and not (
+        directory and directory.found.tombstone
+    ):
         raise RefusedError(
             "nothing was changed: to add a node to a group that has its majority, see"
             " docs/backup.md#replace-a-lost-disk. --new-node is only for recovered groups, and"
@@ -562,12 +492,18 @@ async def make_joining(report: DirectoryReport, targets: Mapping[NodeId, str]) -
             " with --as-only-voter"
         )
 
+    # The group directory assigns the named groups.
+    keys = sorted(
+        group.key
+        for group in drawn
+        if group.key and group.key.group_id not in PLACED_IDS
+        if group.found.tombstone is None
+    )
+    keys += [directory.key] if directory and directory.key else []
+
     async def fill(node_id: NodeId, storage: DirectoryStorage) -> None:
         for key in keys:
-            me, nothing, name = Member(node_id), Configuration(()), classes[key]
-            await storage.create_group(
-                GroupRecord(key, me, nothing, awaits_number=True, class_name=name)
-            )
+            await storage.create_group(_joining(key, node_id))
 
     purpose = f"to join the groups of node {node.node_id} ({crc32(repr(keys).encode()):08x})"
     await make_nodes(targets, node.cluster_id, storage_kind(report), purpose, fill)

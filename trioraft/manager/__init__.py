@@ -75,5 +75,10 @@ from ._reporting import (
 )
 from .admin._monitor import RecordedEvent as RecordedEvent
 from .admin._report import ROWS_MAX as ROWS_MAX
-from .placement._replay import replay_names as replay_names
+from .placement._directory import DIRECTORY_CLASS as DIRECTORY_CLASS
+from .placement._recovery import (
+    Listing as Listing,
+    StoredDirectory as StoredDirectory,
+    Whereabouts as Whereabouts,
+)
 from .placement._restore import DirectoryCopy as DirectoryCopy

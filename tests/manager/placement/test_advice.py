@@ -22,7 +22,7 @@ BY_HAND = re.compile(
 )
 
 AUDITED = {
-    "cli/_recover.py": 1,  # only if a numbered group was recovered
+    "cli/_recovery/_text.py": 1,  # only if a numbered group was recovered
     "core/_election.py": 1,  # tested below
     "core/_membership.py": 2,  # tested below
     "manager/_replicas.py": 2,  # one is tested below; `add_group` rejects the ids of placed groups

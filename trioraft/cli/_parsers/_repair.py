@@ -177,13 +177,19 @@ def _add_recover(commands: Commands) -> None:
         metavar="DIR",
         nargs="+",
         type=path_text,
-        help="the surviving node's data directory, followed by those of other survivors, whose"
-        " logs may be more up to date",
+        help="the data directories of all surviving nodes; across hosts, the local one and the"
+        " surveys of all",
     )
     recover.add_argument(
         "--as-only-voter",
         action="store_true",
-        help="make the first node the only member of each group that has lost its majority",
+        help="make one survivor the only member of each group that has lost its majority",
+    )
+    recover.add_argument(
+        "--survey",
+        metavar="FILE",
+        type=path_text,
+        help="write a summary of DIR, which stands for it on the other survivors' hosts",
     )
     recover.add_argument(
         "--new-node",

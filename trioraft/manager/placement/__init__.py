@@ -11,4 +11,5 @@
 - `_reconciler`: the task on each node that reconciles its groups with the directory.
 - `_directory_leader`: that task's work on the node that leads the directory.
 - `_replay`, `_restore`: read a stored directory, and rebuild it for the nodes of a restore.
+- `_recovery`: rewrites a stored directory to match the replicas that a forced recovery finds.
 """

@@ -10,17 +10,12 @@ from itertools import chain
 
 from ..._errors import WireError, explain
 from ..._machine import ApplyContext
-from ..._types import DIRECTORY, GroupId
+from ..._types import DIRECTORY
 from ...core import Entry, EntryKind
 from ...replicated import CallCodec, calls_of
 from ...sessions import SessionTable
 from ...wire import SnapshotDecoder, boundary_in, original
 from ._directory import Directory
-
-
-def replay_names(snapshot: bytes, entries: Iterable[Entry]) -> dict[str, GroupId]:
-    """Return the id of each named group. See `replay_directory`."""
-    return replay_directory(snapshot, entries).names
 
 
 def replay_directory(snapshot: bytes, entries: Iterable[Entry]) -> Directory:
@@ -33,6 +28,13 @@ def replay_directory(snapshot: bytes, entries: Iterable[Entry]) -> Directory:
     Raises:
         SnapshotBytesError, RaftError: the data is corrupt, or from a newer release.
     """
+    return replay_with_sessions(snapshot, entries)[0]
+
+
+def replay_with_sessions(
+    snapshot: bytes, entries: Iterable[Entry]
+) -> tuple[Directory, SessionTable]:
+    """Like `replay_directory`, but also return the sessions."""
     with reading_directory():
         return _replay(snapshot, entries)
 
@@ -46,7 +48,7 @@ def reading_directory() -> Iterator[None]:
         raise WireError(f"its state or an entry is malformed: {explain(error)}") from error
 
 
-def _replay(snapshot: bytes, entries: Iterable[Entry]) -> Directory:
+def _replay(snapshot: bytes, entries: Iterable[Entry]) -> tuple[Directory, SessionTable]:
     directory, sessions = Directory(), SessionTable(Directory.declared_errors)
     records = SnapshotDecoder(len(snapshot)).feed(snapshot)
     if (first := next(records, None)) is not None:
@@ -64,4 +66,4 @@ def _replay(snapshot: bytes, entries: Iterable[Entry]) -> Directory:
             sessions.apply(entry.index, entry.payload, partial(run, entry))
         elif entry.kind is EntryKind.COMMAND:
             run(entry, entry.payload)
-    return directory
+    return directory, sessions

@@ -51,9 +51,12 @@ SMALL_GROUPS_MAX: Final = 64
 
 
 async def copy_group(  # noqa: ASYNC900  # all callers close it
-    storage: MultiRaftStorage, group_id: GroupId, writer: BackupWriter
+    storage: MultiRaftStorage, group_id: GroupId, writer: BackupWriter, state: bytes | None = None
 ) -> AsyncGenerator[bytes]:
     """Yield a stored group in the backup format: its newest snapshot, and all later entries.
+
+    Args:
+        state: a snapshot file at the group's last entry, which replaces both.
 
     Raises:
         StorageError: part of the group cannot be read.
@@ -63,9 +66,14 @@ async def copy_group(  # noqa: ASYNC900  # all callers close it
         raise found.failure or StorageError("missing", f"group {group_id}", "there is no replica")
     durable, log = found.durable, storage.get_log_storage(group_id)
     outline, snapshot, commit = durable.outline, durable.snapshot, known_commit(found)
-    reader = None if snapshot == NOTHING else await log.snapshots.open(snapshot)
+    reader = None
+    if state is not None:
+        snapshot = outline.last
+        commit = snapshot.index
+    elif snapshot != NOTHING:
+        reader = await log.snapshots.open(snapshot)
     try:
-        size = 0 if reader is None else reader.size
+        size = len(state or b"") if reader is None else reader.size
         yield writer.begin_group(
             GroupCopy(
                 found.record.key,
@@ -77,7 +85,10 @@ async def copy_group(  # noqa: ASYNC900  # all callers close it
                 found.record.class_name,
             )
         )
-        if reader is not None:
+        if state is not None:
+            for offset in range(0, size, PIECE_BYTES):
+                yield writer.add_piece(state[offset : offset + PIECE_BYTES])
+        elif reader is not None:
             for offset in range(0, size, PIECE_BYTES):
                 yield writer.add_piece(await reader.read(offset, min(PIECE_BYTES, size - offset)))
     finally:

@@ -14,11 +14,13 @@ step 2 from the start: it also removes partly re-created groups, and draws new i
 
 from __future__ import annotations
 
+import os
 import posixpath
 import time
 from collections.abc import (
     AsyncIterator,
     Callable,
+    Collection,
     Mapping,
 )
 from contextlib import aclosing, asynccontextmanager
@@ -31,7 +33,7 @@ import trio
 from ..._errors import StorageError
 from ..._paths import StrPath
 from ..._tasks import first_error
-from ..._types import RANDOM_INCARNATION_MIN, GroupId, GroupKey, Index, Member, NodeId
+from ..._types import PLACED_IDS, RANDOM_INCARNATION_MIN, GroupId, GroupKey, Index, Member, NodeId
 from ...core import Configuration
 from ...wire import (
     BackupHead,
@@ -54,6 +56,8 @@ from ._copies import (
     verify,
 )
 
+SET_ASIDE: Final = "set-aside"
+"""The folder for the replicas that a recovery has replaced. Nothing reads or removes it."""
 COPIES: Final = "copies"
 COPIES_BYTES_MAX: Final = 64 << 20
 """Groups are copied into one file until it reaches this size. So small groups share syncs, and the
@@ -148,9 +152,16 @@ class Renewal:
             await self._apply(folder)
         await clear_unfinished(self.disk, self.storage.config.base_dir)
 
-    async def recover(self, sources: Mapping[GroupId, MultiRaftStorage]) -> None:
+    async def recover(
+        self,
+        sources: Mapping[GroupId, MultiRaftStorage],
+        states: Mapping[GroupId, bytes] | None = None,
+    ) -> None:
         """Replace each group with the state in its source. The sources must be open, and may
         include this node's storage.
+
+        Args:
+            states: snapshot files to use instead, each at the last entry of the source's log.
 
         *Cancellation:* like a crash; `finish` resumes the work.
         """
@@ -175,7 +186,8 @@ class Renewal:
                 data = writer.begin(head)
                 while waiting and file.size < COPIES_BYTES_MAX:
                     group_id, source = waiting.pop()
-                    async with aclosing(copy_group(source, group_id, writer)) as pieces:
+                    state = states.get(group_id) if states else None
+                    async with aclosing(copy_group(source, group_id, writer, state)) as pieces:
                         async for piece in pieces:
                             data += piece
                             if len(data) >= PIECE_BYTES:
@@ -230,12 +242,53 @@ class Renewal:
         self.renewed[group_id] = key
         self.progress(key)
 
-    async def forget_stores(self) -> list[NodeId]:
-        """Forget the store ids of peers that are no longer in any of this node's groups, so that
-        they can rejoin with new disks. Return their node ids.
+    async def set_aside(self, group_ids: Collection[GroupId]) -> str:
+        """Move intact replicas into a new backup file, and return its path.
+
+        *Cancellation:* like a crash. No replica is removed before the file is durable.
         """
-        needed = {self.node_id}
+        storage = self.storage
+        path = posixpath.join(storage.config.base_dir, SET_ASIDE)
+        folder, now = Folder(self.disk, path), int(time.time() * 1000)
+        name = f"{now}-{self.randbelow(1 << 32):08x}"
+        file, writer = await folder.create(f"{name}.backup"), BackupWriter()
+        try:
+            data = writer.begin(BackupHead(self.cluster_id, self.node_id, now))
+            for group_id in sorted(group_ids):
+                async with aclosing(copy_group(storage, group_id, writer)) as pieces:
+                    async for piece in pieces:
+                        data += piece
+                        if len(data) >= PIECE_BYTES:
+                            await file.append(data)
+                            data = b""
+            await file.append(data + writer.finish())
+            await file.commit()
+        finally:
+            await file.discard()  # noqa: ASYNC102  # `discard` also works when cancelled
+        for group_id in sorted(group_ids):
+            if (record := storage.recovered[group_id].record) is not None:
+                await storage.remove_group(record.key)
+            # The next replica must not continue from a database of another history.
+            files = storage.machine_directory(group_id)
+            if files is not None and await trio.Path(files).exists():
+                moved = posixpath.join(path, f"{name}.{group_id}")
+                await trio.to_thread.run_sync(os.rename, files, moved)
+        return posixpath.join(path, f"{name}.backup")
+
+    async def forget_stores(
+        self, survivors: Collection[NodeId] = (), *, has_new_directory: bool = False
+    ) -> list[NodeId]:
+        """Forget the store ids of lost peers that are no longer in any of this node's groups, so
+        that they can rejoin with new disks. Return their node ids.
+
+        Args:
+            has_new_directory: the group directory lets no lost node bootstrap a named group. So a
+                new disk cannot be mistaken for a former replica, and only numbered groups count.
+        """
+        needed = {self.node_id, *survivors}
         for found in self.storage.recovered.values():
+            if has_new_directory and found.group_id in PLACED_IDS:
+                continue
             if found.failure is not None:
                 return []  # the members of a corrupt group are unknown
             if found.record is not None:

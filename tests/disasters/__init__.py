@@ -1,0 +1,1 @@
+"""Clusters that suffer a disaster, and are repaired with the commands that the CLI prints."""

@@ -1,0 +1,179 @@
+"""A cluster on real directories in virtual time, and an operator who has only the CLI."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import random
+import re
+import shlex
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+import trioraft
+from tests.cli.kit import Ran
+from trioraft._types import DIRECTORY
+from trioraft.cli._main import _parser
+from trioraft.cli._output import CommandError
+
+CALM = trioraft.MultiRaftConfig(heartbeat_interval=0.5, election_timeout=2.5, forward_timeout=5)
+
+
+class Journal(trioraft.Replicated):
+    def __init__(self) -> None:
+        self.lines: list[int] = []
+
+    @trioraft.command
+    def add(self, line: int) -> list[int]:
+        self.lines.append(line)
+        return list(self.lines)
+
+
+def address_of(node_id: int) -> str:
+    return f"node-{node_id}:1"
+
+
+class Site:
+    """Node N keeps its data in ``dN`` under the working directory."""
+
+    def __init__(self, nursery: trio.Nursery, count: int, rng: random.Random) -> None:
+        self.rng, self.node_ids = rng, range(1, count + 1)
+        self.network = trioraft.MemoryNetwork()
+        self.up: dict[int, trioraft.MultiRaftManager] = {}
+        self.ids: dict[str, int] = {}
+        self.acknowledged: dict[str, list[int]] = {}
+        self._nursery, self._lines = nursery, 0
+        self._stops: dict[int, tuple[trio.Event, trio.Event]] = {}
+
+    async def start(self, node_ids: Collection[int]) -> None:
+        for node_id in node_ids:
+            await self._nursery.start(self._run, node_id)
+
+    async def _run(self, node_id: int, task_status: Any) -> None:
+        stop, stopped = self._stops[node_id] = trio.Event(), trio.Event()
+        async with trioraft.open_manager(
+            node_id=node_id,
+            cluster_id="site",
+            storage=trioraft.WalStorage(trioraft.StorageConfig(base_dir=f"d{node_id}")),
+            transport=trioraft.MemoryTransport(self.network),
+            addresses={each: address_of(each) for each in self.node_ids},
+            config=CALM,
+            placement=trioraft.PlacementConfig(objects=[Journal], directory=[1, 2, 3]),
+        ) as self.up[node_id]:
+            task_status.started()
+            await stop.wait()
+        del self.up[node_id]
+        stopped.set()
+
+    async def stop(self, node_ids: Collection[int]) -> None:
+        events = [self._stops.pop(node_id) for node_id in node_ids if node_id in self._stops]
+        for stop, _ in events:
+            stop.set()
+        for _, stopped in events:
+            await stopped.wait()
+
+    def any(self) -> trioraft.MultiRaftManager:
+        return self.up[min(self.up)]
+
+    async def create(self, name: str, replicas: int) -> None:
+        self.ids[name] = (await self.any().create_group(name, Journal, replicas=replicas)).id
+        self.acknowledged[name] = []
+        await self.write(name)
+
+    async def write(self, name: str) -> list[int]:
+        """Add a line through a client, and return the lines before it."""
+        self._lines += 1
+        addresses = [address_of(node_id) for node_id in self.up]
+        async with trioraft.connect(addresses, cluster_id="site", network=self.network) as cluster:
+            lines: list[int] = await (await cluster.find_group(name, Journal)).add(self._lines)
+        self.acknowledged[name].append(lines[-1])
+        return lines[:-1]
+
+    async def settle(self) -> None:
+        """Wait until the running nodes share one directory, and it has no work for them."""
+
+        def is_settled(manager: trioraft.MultiRaftManager) -> bool:
+            if DIRECTORY not in manager.groups:
+                return False
+            group = manager.get_group(DIRECTORY)
+            status, directory = group.status(), group.machine
+            return (
+                status.leader in self.up
+                and group.key == self.up[status.leader].get_group(DIRECTORY).key
+                and self.up.keys() <= status.voters | status.learners
+                and len(status.voters & self.up.keys())
+                >= min(3, len(self.up)) - (len(self.up) == 2)
+                and not directory.changing
+                and not any(directory.todo.get(node_id) for node_id in self.up)
+            )
+
+        calm = 0
+        with trio.fail_after(120):
+            while calm < 3:  # a node that has just started may still report more work
+                await trio.sleep(1)
+                calm = calm + 1 if all(map(is_settled, self.up.values())) else 0
+
+    async def run(self, line: str) -> Ran:
+        """Run a command line, without its first word, in this event loop."""
+        words = shlex.split(line)
+        if words[0] not in ("recover", "fsck"):
+            words += ["--node", address_of(min(self.up)), "--insecure", "--cluster", "site"]
+        options, out = _parser().parse_args(words), io.StringIO()
+        options.arguments = words
+        with contextlib.redirect_stdout(out):
+            try:
+                ran = Ran(await options.run(options), out.getvalue(), "")
+            except (CommandError, trioraft.RaftError) as error:
+                ran = Ran(getattr(error, "code", 1), out.getvalue(), str(error))
+        print(f"$ trioraft {line} -> {ran.code}\n{ran.out}{ran.err}")  # shown if the test fails
+        return ran
+
+    async def follow(self, output: str) -> None:
+        """Carry out the numbered steps that a command has printed."""
+        for step in re.findall(r"^  \d+\. (.*)$", output, re.MULTILINE):
+            if " DIR " in step or "in-doubt" in step:
+                continue  # the caller visits the hosts, and no group uses messages
+            if command := re.search(r": trioraft (.*)$", step):
+                ran = await self.run(command[1])
+                # With too few nodes, a rebalance reports the replicas that it cannot add.
+                assert ran.code == 0 or (ran.code == 1 and "rebalance" in step), ran
+                continue
+            named = re.search(r"[Ss]tart nodes? (.*?) as before", step)
+            assert named, f"the operator does not understand: {step}"
+            node_ids = [int(each) for each in re.findall(r"\d+", named[1])]
+            for node_id in node_ids if step.startswith("Make each") else ():
+                await trio.Path(f"NEW-DIRECTORY-{node_id}").rename(f"d{node_id}")
+            await self.start(node_ids)
+            await self.settle()
+
+
+@asynccontextmanager
+async def open_site(
+    path: Path, monkeypatch: pytest.MonkeyPatch, count: int, rng: random.Random
+) -> AsyncIterator[Site]:
+    """Run `count` nodes in `path`. Nothing crashes the host, so syncs are skipped."""
+    monkeypatch.chdir(path)
+    for name in ("fsync", "fdatasync"):
+        monkeypatch.setattr(f"os.{name}", lambda _: None, raising=False)
+    with trio.fail_after(1200):
+        async with trio.open_nursery() as nursery:
+            site = Site(nursery, count, rng)
+
+            async def dial(address: Any, *_: Any, **__: Any) -> Any:
+                return await site.network.dial_client(str(address))
+
+            async def look_up(address: Any) -> list[str]:
+                await trio.lowlevel.checkpoint()
+                return [address.host]
+
+            monkeypatch.setattr("trioraft.client._connection._open_stream", dial)
+            monkeypatch.setattr("trioraft.client._connection.look_up", look_up)
+            await site.start(site.node_ids)
+            await site.settle()
+            yield site
+            await site.stop(site.node_ids)
