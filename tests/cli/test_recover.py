@@ -120,6 +120,23 @@ def test_the_most_up_to_date_log_is_used_from_any_directory(tmp_path: Path) -> N
     group = run("inspect", home, "--json").document["groups"][0]
     assert group["last"] == {"index": 4, "term": 2}
     assert before.keys() <= state_of(other).keys()
+    [joining] = run("inspect", other, "--json").document["groups"]
+    assert (joining["incarnation"], joining["awaits_number"]) == (group["incarnation"], True)
+    for base_dir, last in ((home, {"index": 5, "term": 1}), (other, group["last"])):
+        [kept] = base_dir.glob("set-aside/*.backup")
+        new = f"{base_dir}-restored"
+        assert run("restore", kept, f"--into=1={new}", "--token-floor=0").code == 0
+        assert run("inspect", new, "--json").document["groups"][0]["last"] == last
+        assert run("fsck", base_dir).code == 0
+
+
+def test_a_learner_is_enough_to_recover_from(tmp_path: Path) -> None:
+    members = Configuration((2,), learners=(1,), founders=(2,))
+    home = make_node(tmp_path / "1", 1, made_of((1, 3)), begun_with=members)
+    ran = run("recover", home, *ALONE)
+    assert "trioraft change-members 1 --voters 1,2\n" in ran.out
+    [group] = run("inspect", home, "--json").document["groups"]
+    assert group["configurations"][-1]["voters"] == [1]
 
 
 def test_a_majority_of_directories_needs_no_recovery(tmp_path: Path) -> None:
