@@ -19,6 +19,7 @@ from trioraft.wire import (
     HELLO_BYTES_MAX,
     PROTOCOL_VERSION,
     Hello,
+    Origin,
     ProtocolVersionError,
     Settings,
     Welcome,
@@ -26,6 +27,7 @@ from trioraft.wire import (
     decode_welcome,
     encode_hello,
     encode_welcome,
+    store_digest,
 )
 
 HELLO_FIELDS = [
@@ -139,8 +141,16 @@ def test_TP_15_another_protocol_is_detected_by_the_magic(body: bytes) -> None:
 
 
 def test_TP_15_extra_fields_are_ignored_for_forward_compatibility() -> None:
-    assert decode_hello(hello_of([*HELLO_FIELDS, ["zstd"], {"later": 1}])) == HELLO
-    assert decode_welcome(welcome_of([*WELCOME_FIELDS, 7])) == Welcome(2, STORE, 2)
+    assert decode_hello(hello_of([*HELLO_FIELDS, [0, 0, 0, 0, 9], ["zstd"], {"later": 1}])) == HELLO
+    assert decode_welcome(welcome_of([*WELCOME_FIELDS, [], 7])) == Welcome(2, STORE, 2)
+
+
+def test_the_origin_is_sent_and_checked() -> None:
+    hello = attrs.evolve(HELLO, origin=Origin(1 << 62, 1, 77, store_digest(STORE)))
+    assert decode_hello(encode_hello(hello)) == hello
+    for malformed in (7, ["7"], [-1]):
+        with pytest.raises(WireError, match="origin|process"):
+            decode_hello(hello_of([*HELLO_FIELDS, malformed]))
 
 
 def test_hello_and_welcome_are_not_interchangeable() -> None:

@@ -483,8 +483,9 @@ class KnownStores:
         elif known != store_id:
             return (
                 f"wrong-store: node {node_id} has a different store id than before: its disk"
-                " was wiped or replaced. Reattach its original disk, give it a new node id,"
-                " or remove it from all groups and call forget_store on every node"
+                " was wiped or replaced. Reattach its original disk, or remove it from all groups"
+                f" and run `trioraft forget-store {node_id}` (forget_store on every node)."
+                " `trioraft status` lists the steps"
             )
         return None
 

@@ -31,6 +31,7 @@ from ..group import RaftGroup, driver_of
 from ..transport import Caller, check_distinct
 from ._address_book import AddressBook, checked_address, is_local
 from ._config import NodeContext
+from ._fence import replacement_steps
 from ._peers import Peers
 from ._replicas import LocalReplicas
 from .placement._directory import ZONES_VERSION, Directory
@@ -187,6 +188,12 @@ class JoinRequests:
             is_same = pinned == store_id
         else:  # it has not connected yet, or its disk was replaced
             is_same = known == address or directory.admitted.get(node_id, "") == store_id
+        if not is_same and known == address and not self._peers.is_live(node_id):
+            steps = replacement_steps(node_id, has_placement=True, must_join=True)
+            raise ConfigError(
+                f"the id {node_id} is in use by the node at {known}, with another disk. If this"
+                f" node has lost its disk, reattach that, or {steps}"
+            )
         if node_id == self._me or not is_same:
             raise ConfigError(
                 f"the id {node_id} is in use by the node at {known}: choose an id that the cluster"

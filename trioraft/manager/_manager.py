@@ -196,9 +196,10 @@ class MultiRaftManager(ManagerBase, Transactor):
         """Let ``/health/ready`` pass even if groups have not replayed their logs or failed to.
 
         The override lasts until the node stops. It does not affect the groups, the status report or
-        the other readiness conditions.
+        the other readiness conditions. It also lifts the fence of a node that a peer has shown to
+        be in a second cluster; stop that peer first.
 
-        *Cancellation:* has no effect.
+        *Cancellation:* the fence may be lifted.
         """
         self._guard.check()
         await self._operations.mark_ready()

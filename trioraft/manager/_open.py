@@ -53,6 +53,8 @@ from ._config import (
     Rights,
     check_clients,
 )
+from ._duplicates import Duplicates
+from ._fence import Fence
 from ._final_snapshots import serve_storage, storage_nursery
 from ._forwards import Forwards
 from ._hosting import Hosting
@@ -127,6 +129,9 @@ class NodeRuntime:
         self._book = AddressBook(given, peer_records, peers=self._peers, nursery=providers)
         stores = KnownStores(peer_records, providers, given.announcer)
         self.joiner = Joiner(given, join, self._book, stores, self._peers, self._has_leader)
+        self._directory = LocalDirectory(given, self._hosting, self._peers)
+        self._duplicates = Duplicates(given, self._peers, self._clock)
+        self._fence = Fence(given, peer_records, self._book, self._hosting, self._directory)
         due_at_heartbeat = set[GroupId]()
         self._monitor = HealthMonitor(self._hosting, due_at_heartbeat, given.announcer)
         self._census = Census(given, self._hosting, self._peers, self._monitor)
@@ -156,6 +161,8 @@ class NodeRuntime:
             forwards=self._forwards,
             stores=stores,
             joiner=self.joiner,
+            duplicates=self._duplicates,
+            fence=self._fence,
             book=self._book,
             clock=self._clock,
             scheduler=self._node.scheduler,
@@ -191,6 +198,7 @@ class NodeRuntime:
                 record.store_id,
                 record.incarnation,
                 given.settings(),
+                self._fence.origin,
             ),
             storage=given.storage,
             transport=given.transport,
@@ -202,7 +210,9 @@ class NodeRuntime:
             book=self._book,
             hosting=self._hosting,
             replicas=replicas,
-            directory=LocalDirectory(given, self._hosting, self._peers),
+            directory=self._directory,
+            duplicates=self._duplicates,
+            fence=self._fence,
             joiner=self.joiner,
             join_requests=join_requests,
             monitor=self._monitor,
@@ -237,6 +247,7 @@ class NodeRuntime:
             # The network learns names from peers, and the only node of a cluster has none.
             transport.set_address(me, self._given.addresses[me])
         self._providers.start_soon(self._book.tell)
+        self._providers.start_soon(self._fence.run)
         self._providers.start_soon(self._given.announcer.log_latest)
         self._providers.start_soon(self._monitor.run)
         self._providers.start_soon(self._monitor.sample_busy_groups)

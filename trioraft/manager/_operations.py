@@ -48,6 +48,7 @@ class Operations:
     async def mark_ready(self) -> None:
         """See `MultiRaftManager.mark_ready`."""
         await trio.lowlevel.checkpoint()
+        await self.parts.fence.lift()
         self.parts.hosting.startup.override()
         self.parts.monitor.event_history.changed()
 

@@ -75,6 +75,10 @@ class HeartbeatLink:
         """
         self.heard_at: Millis = 0
         """When the peer's last heartbeat arrived, or 0."""
+        self.answered_at: Millis = 0
+        """When this node sent the heartbeat that the peer last echoed, whatever the state of its
+        disk, or 0.
+        """
         self._sequence = 0
         self._heard = 0
         self._acknowledged = 0
@@ -260,13 +264,13 @@ class HeartbeatLink:
         is_unhealthy = pulse.sync_age < 0 or pulse.sync_age >= self._timing.election_timeout
         if is_unhealthy:
             self.live_until = min(self.live_until, now)
-            return
         while self._sent and self._sent[0][0] < pulse.heard:
             self._sent.popleft()
         if self._sent and self._sent[0][0] == pulse.heard:
-            sent_at = self._sent[0][1]
-            self.round_trip = now - sent_at
-            self.live_until = max(self.live_until, sent_at + self._timing.election_timeout)
+            sent_at = self.answered_at = self._sent[0][1]
+            if not is_unhealthy:
+                self.round_trip = now - sent_at
+                self.live_until = max(self.live_until, sent_at + self._timing.election_timeout)
 
     def forget_peer(self) -> None:
         """Forget the peer's state, as its incarnations may restart from 1. Our sequence numbers
@@ -522,6 +526,11 @@ class Peers:
         ):  # a blocked event loop explains a slow round trip
             self._warn_if_slow(node_id, peer)
         return lines
+
+    def answered_at(self, node_id: NodeId) -> Millis:
+        """See `HeartbeatLink.answered_at`."""
+        peer = self._peers.get(node_id)
+        return peer.link.answered_at if peer is not None else 0
 
     def newest_incarnation(self, node_id: NodeId) -> int:
         peer = self._peers.get(node_id)

@@ -6,6 +6,7 @@
 - A message never creates a group. If that incarnation of the group is not on disk, the message is
   counted and dropped. A stored group that is not running yet is started.
 - Until a peer's store id is durable, none of its messages reaches a group.
+- A fenced node drops the messages of elections, so that a second cluster does not form.
 """
 
 from __future__ import annotations
@@ -29,12 +30,16 @@ from .._errors import (
 from .._types import GroupKey, Millis, NodeId
 from ..core import (
     DELIVERY,
+    PreVote,
+    PreVoteReply,
+    RequestVote,
+    RequestVoteReply,
     Unreachable,
 )
 from ..group import READS, Driver, GroupScheduler
 from ..observe import PeerRefused, ReplicaMismatch
 from ..replicated import Replicated, newest_version
-from ..transport import Identity
+from ..transport import UNDECIDED, Identity
 from ..wire import (
     ClassVersion,
     Comparison,
@@ -55,6 +60,8 @@ from ..wire import (
 from ._address_book import AddressBook, KnownStores
 from ._clock import NodeClock
 from ._config import NodeContext
+from ._duplicates import Duplicates
+from ._fence import Fence
 from ._forwards import Forwards, RemoteToken, SeenRequests, reply_with_error, unknown_reply
 from ._hosting import Hosting, PendingHeartbeatLines
 from ._joiner import Joiner
@@ -72,6 +79,8 @@ REFUSALS: Final = frozenset(
         "wrong-store",
         "unknown-node",
         "old-incarnation",
+        "duplicate-node",
+        "other-store",
         "version",
         "bad-certificate",
         "wrong-certificate",
@@ -83,6 +92,8 @@ REFUSALS: Final = frozenset(
     }
 )
 """Reason codes of connection failures that need an operator."""
+
+_ELECTION: Final = (PreVote, PreVoteReply, RequestVote, RequestVoteReply)
 
 
 class Router:
@@ -98,6 +109,8 @@ class Router:
         stores: KnownStores,
         book: AddressBook,
         joiner: Joiner,
+        duplicates: Duplicates,
+        fence: Fence,
         clock: NodeClock,
         scheduler: GroupScheduler,
         snapshot_traffic: NodeSnapshotTraffic,
@@ -116,6 +129,7 @@ class Router:
         self.waking: Final = PendingHeartbeatLines(self._put_line, ring)
         self._peers, self._forwards, self._stores, self._book = peers, forwards, stores, book
         self._transport, self._joiner = given.transport, joiner
+        self._duplicates, self._fence = duplicates, fence
         self._announcer, self._counters = given.announcer, given.announcer.counters
         self._now, self._scheduler = clock.now, scheduler
         self._snapshot_traffic, self._versions = snapshot_traffic, versions
@@ -130,12 +144,25 @@ class Router:
 
     def check_peer(self, peer: Identity) -> str | None:
         reason = self._reason_against(peer)
-        if reason is not None:
-            self._announcer.announce(PeerRefused(peer.node_id, reason))
-        else:
+        if reason is None:
+            self._duplicates.accept(peer)
+            self._fence.compare(peer)
             self._peers.introduced(peer.node_id, peer.settings)
             self._versions.introduced(peer.node_id, peer.incarnation)
+        elif not reason.startswith(UNDECIDED):
+            self._announcer.announce(PeerRefused(peer.node_id, reason))
         return reason
+
+    def known_store(self, peer: NodeId) -> str | None:
+        return self._book.store_of(peer)
+
+    def rejected_by(self, peer: NodeId, code: str) -> None:
+        self._duplicates.rejected_by(peer, code)
+        self._fence.rejected_by(peer, code)
+
+    def accepted_by(self, peer: Identity) -> None:
+        self._duplicates.accepted_by(peer.node_id)
+        self._fence.accepted_by(peer)
 
     def _reason_against(self, peer: Identity) -> str | None:
         # Also accept a group member whose address is not known yet, and a forgotten node that
@@ -147,12 +174,19 @@ class Router:
         ):
             if self._joiner.is_new:  # it has yet to learn the members
                 return f"busy: node {self._node_id} is still joining the cluster"
+            if self._fence.knows_other_store(peer):
+                # A cluster's first node may be configured without those that have joined it.
+                self._fence.compare(peer)
+                return f"other-store: node {self._node_id} has another disk than the caller knows"
             return (
                 f"unknown-node: node {peer.node_id} is not in the address book yet: unless it has"
                 f" just joined, run `trioraft admit {peer.node_id}`, or call set_address"
             )
         # NB: check the store first, because an empty disk restarts its incarnations from 1.
         if (reason := self._stores.check(peer.node_id, peer.store_id)) is not None:
+            self._duplicates.note_other_store(peer)
+            return reason
+        if (reason := self._duplicates.check(peer)) is not None:
             return reason
         newest = self._peers.newest_incarnation(peer.node_id)
         if peer.incarnation < newest:
@@ -196,6 +230,7 @@ class Router:
         forgotten.
         """
         await self._stores.forget(node_id)
+        self._duplicates.forget(node_id)
         self._seen.pop(node_id, None)
         # NB: a new store numbers its incarnations and requests from 1 again, and would mistake an
         # old response for its own.
@@ -219,6 +254,8 @@ class Router:
         if peer not in self._stores.known:
             self._route_unverified(peer, envelopes)
             return
+        if self._fence.objections and self._fence.is_up:
+            envelopes = [each for each in envelopes if not isinstance(each.message, _ELECTION)]
         self._load.record(envelopes)
         with self._scheduler as (now, end):
             self._route(peer, envelopes, now, end)

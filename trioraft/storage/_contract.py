@@ -61,7 +61,9 @@ class PeerRecord:
     address_version: int = 0
     """The version of `address`. The highest version wins."""
     configured: str | None = None
-    """Own record only: the address in the configuration at the last start."""
+    """In the own record, the address in the configuration at the last start. In a peer's, what
+    that peer has shown to be wrong with this node's configuration, if anything.
+    """
     promised: int = 0
     """Own record only: the longest time, in milliseconds, for which a replica here may have
     promised a leader not to elect another one.

@@ -55,6 +55,7 @@ from ._config import (
     parse_address as parse_address,
 )
 from ._contract import (
+    UNDECIDED as UNDECIDED,
     Acceptor as Acceptor,
     Caller as Caller,
     Identity as Identity,

@@ -19,14 +19,14 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Final, Protocol, TypeAlias, runtime_checkable
 
 import attrs
 import trio
 
 from .._errors import ConfigError
 from .._types import NodeId
-from ..wire import Ask, Envelope, Pulse, Settings
+from ..wire import Ask, Envelope, Origin, Pulse, Settings
 from ._config import parse_address
 from ._deprecated import adapt_subclass
 from ._tls import Credentials
@@ -41,6 +41,13 @@ class Identity:
     store_id: str
     incarnation: int
     settings: Settings = attrs.field(factory=Settings)
+    origin: Origin = attrs.field(factory=Origin)
+
+
+UNDECIDED: Final = "undecided"
+"""The code with which `Receiver.check_peer` asks to be called again shortly. A transport may also
+treat it as a rejection, and redial.
+"""
 
 
 class Receiver(Protocol):
@@ -96,6 +103,20 @@ class SnapshotReceiver(Protocol):
         """Handle one piece of a snapshot. The next piece is not read until this returns, which
         provides back-pressure.
         """
+
+
+@runtime_checkable
+class DialObserver(Protocol):
+    """Optional extension of `Receiver`, which takes part in the handshakes that this node dials."""
+
+    def known_store(self, peer: NodeId) -> str | None:
+        """Return the store id that this node expects of `peer`, if any."""
+
+    def rejected_by(self, peer: NodeId, code: str) -> None:
+        """Note that `peer` has rejected this node."""
+
+    def accepted_by(self, peer: Identity) -> None:
+        """Note that both sides have accepted each other."""
 
 
 @runtime_checkable

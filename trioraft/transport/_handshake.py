@@ -9,7 +9,10 @@ is limited to `HELLO_BYTES_MAX`.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
+from functools import partial
 
+import attrs
 import trio
 
 from .._errors import RejectedError, TransportError, WireError
@@ -25,11 +28,15 @@ from ..wire import (
     encode_frame,
     encode_hello,
     encode_welcome,
+    store_digest,
 )
-from ._contract import Identity, Receiver
+from ._contract import UNDECIDED, DialObserver, Identity, Receiver
 from ._tls import PeerName, distrust
 
 _TEXT_MAX = 300
+
+_RECHECK_SECONDS = 0.02
+"""The pause before an undecided receiver is asked again."""
 
 
 def printable(text: str) -> str:
@@ -97,6 +104,8 @@ async def introduce(
     mismatch = distrust(stream, me.cluster_id, peer)
     if mismatch is not None:
         raise RejectedError(mismatch[0], peer, f"rejected by this node: {mismatch[1]}")
+    observer = receiver if isinstance(receiver, DialObserver) else None
+    known = observer and observer.known_store(peer)
     hello = Hello(
         cluster_id=me.cluster_id,
         sender=me.node_id,
@@ -105,21 +114,46 @@ async def introduce(
         incarnation=me.incarnation,
         lane=lane,
         settings=me.settings,
+        origin=attrs.evolve(me.origin, receiver_store=store_digest(known) if known else 0),
     )
-    welcome = await greet(stream, hello)
+    try:
+        welcome = await greet(stream, hello)
+    except RejectedError as error:
+        if observer is not None:
+            observer.rejected_by(peer, error.kind)
+        raise
     if welcome.sender != peer:
         raise TransportError("wrong-node", peer, f"node {welcome.sender} is at that address")
-    identity = Identity(
-        me.cluster_id, welcome.sender, welcome.store_id, welcome.incarnation, welcome.settings
-    )
+    identity = _sender_of(welcome, me.cluster_id)
     # NB: snapshots are sent from the caller's task. If the transport has stopped, that task must
     # see its cancellation before it calls the receiver.
     await trio.lowlevel.checkpoint_if_cancelled()
-    reason = receiver.check_peer(identity)
-    if reason is not None:
-        kind, text = split_reason(reason)
-        raise RejectedError(kind, peer, f"rejected by this node: {text}")
+    if (refusal := await decision(partial(_ask, receiver, identity))) is not None:
+        raise RejectedError(refusal[0], peer, f"rejected by this node: {refusal[1]}")
+    if observer is not None:
+        observer.accepted_by(identity)
     return identity
+
+
+def _sender_of(sent: Hello | Welcome, cluster_id: str) -> Identity:
+    return Identity(
+        cluster_id, sent.sender, sent.store_id, sent.incarnation, sent.settings, sent.origin
+    )
+
+
+def _ask(receiver: Receiver, peer: Identity) -> tuple[str, str] | None:
+    reason = receiver.check_peer(peer)
+    return None if reason is None else split_reason(reason)
+
+
+async def decision(check: Callable[[], tuple[str, str] | None]) -> tuple[str, str] | None:
+    """Repeat `check` while it is undecided, and return its result without another checkpoint.
+
+    Waiting for the decision, within the handshake's timeout, spares a restarted peer the backoff.
+    """
+    while (refusal := check()) is not None and refusal[0] == UNDECIDED:  # noqa: ASYNC110  # has no event
+        await trio.sleep(_RECHECK_SECONDS)
+    return refusal
 
 
 def check_peer_hello(hello: Hello, me: Identity, receiver: Receiver) -> tuple[str, str] | None:
@@ -130,10 +164,7 @@ def check_peer_hello(hello: Hello, me: Identity, receiver: Receiver) -> tuple[st
         return _other_node(hello, me)
     if hello.sender == me.node_id:
         return "wrong-node", f"the caller claims this node's own id, {me.node_id}"
-    reason = receiver.check_peer(
-        Identity(hello.cluster_id, hello.sender, hello.store_id, hello.incarnation, hello.settings)
-    )
-    return None if reason is None else split_reason(reason)
+    return _ask(receiver, _sender_of(hello, hello.cluster_id))
 
 
 def check_client_hello(
@@ -175,7 +206,9 @@ async def answer(
     caller impersonate this node.
     """
     if refusal is None:
-        welcome = Welcome(me.node_id, me.store_id, me.incarnation, settings=me.settings)
+        welcome = Welcome(
+            me.node_id, me.store_id, me.incarnation, settings=me.settings, origin=me.origin
+        )
     else:
         welcome = Welcome(me.node_id, NO_STORE, 0, *refusal)
     await stream.send_all(encode_frame([encode_welcome(welcome)]))

@@ -63,7 +63,14 @@ from ._contract import (
     SnapshotReceiver,
 )
 from ._forking import close_in_children, socket_below
-from ._handshake import SNAPSHOT, answer, check_client_hello, check_peer_hello, receive_greeting
+from ._handshake import (
+    SNAPSHOT,
+    answer,
+    check_client_hello,
+    check_peer_hello,
+    decision,
+    receive_greeting,
+)
 from ._inbound import BadFrame, InboundReader
 from ._tcp import open_listeners, remote_address, set_options
 from ._tls import Credentials, TlsError, TlsStream, distrust, peer_name
@@ -396,12 +403,15 @@ class RpcServer(Acceptor):
             return False  # evicted after its `Hello` arrived
         if hello.lane == CLIENT:
             return await self._answer_client(stream, caller, hello)
+        node = self._node
         refusal = (
             self._check_encryption(stream)
             or distrust(stream, hello.cluster_id, hello.sender)
-            or check_peer_hello(hello, self._node.identity, self._node.receiver)
+            or await decision(partial(check_peer_hello, hello, node.identity, node.receiver))
             or self._check_limits(hello)
         )
+        if caller not in self._unauthenticated:
+            return False  # evicted while the receiver was undecided
         if refusal is not None:
             await self._reject(stream, caller, hello, refusal)
             return False
@@ -436,7 +446,7 @@ class RpcServer(Acceptor):
 
     def _to_replace(self, hello: Hello) -> list[_Caller]:
         """Return the peer's connections that this one replaces: those of the same kind, and those
-        of another store or incarnation.
+        of another process.
         """
         return [
             other
@@ -446,6 +456,7 @@ class RpcServer(Acceptor):
                 (other.hello.lane == hello.lane and hello.lane != SNAPSHOT)
                 or (other.hello.store_id, other.hello.incarnation)
                 != (hello.store_id, hello.incarnation)
+                or other.hello.origin.process != hello.origin.process
             )
         ]
 

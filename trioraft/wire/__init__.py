@@ -88,6 +88,7 @@ from ._handshake import (
     PROTOCOL_VERSION as PROTOCOL_VERSION,
     PULSE_LINES_MAX as PULSE_LINES_MAX,
     Hello as Hello,
+    Origin as Origin,
     ProtocolVersionError as ProtocolVersionError,
     Pulse as Pulse,
     PulseKind as PulseKind,
@@ -101,6 +102,7 @@ from ._handshake import (
     encode_hello as encode_hello,
     encode_pulse as encode_pulse,
     encode_welcome as encode_welcome,
+    store_digest as store_digest,
 )
 from ._message import (
     ADDRESS_BYTES_MAX as ADDRESS_BYTES_MAX,

@@ -34,6 +34,7 @@ encode.
 
 from __future__ import annotations
 
+import hashlib
 import re
 from enum import IntEnum
 from typing import Any, Final
@@ -125,6 +126,25 @@ class Settings:
 
 
 @attrs.frozen
+class Origin:
+    """What lets a peer detect a duplicate node or a second cluster. 0 means not announced."""
+
+    process: int = 0
+    """Drawn at each start. A copy of a node has its store id, and may have its incarnation."""
+    directory: int = 0
+    """The incarnation of the sender's group directory."""
+    genesis: int = 0
+    """The genesis of that directory."""
+    receiver_store: int = 0
+    """In a hello, the `store_digest` of the store id that the sender knows for the receiver."""
+
+
+def store_digest(store_id: str) -> int:
+    """Return a positive number that identifies a store id without revealing it."""
+    return 1 << 62 | int.from_bytes(hashlib.sha256(store_id.encode()).digest()[:7], "little")
+
+
+@attrs.frozen
 class Hello:
     """The connecting side's handshake: its identity, and the node that it wants to reach.
 
@@ -144,6 +164,7 @@ class Hello:
     """The connection type: ``control``, ``append``, ``snapshot`` or ``client``."""
     settings: Settings = Settings()
     """The sender's settings."""
+    origin: Origin = Origin()
 
 
 @attrs.frozen
@@ -161,6 +182,7 @@ class Welcome:
     """An explanation for the rejected node's log, truncated to 512 bytes of UTF-8."""
     settings: Settings = Settings()
     """The sender's settings."""
+    origin: Origin = Origin()
 
 
 def encode_hello(hello: Hello) -> bytes:
@@ -181,6 +203,7 @@ def encode_hello(hello: Hello) -> bytes:
             hello.lane,
             attrs.astuple(hello.settings),
         ],
+        hello.origin,
     )
 
 
@@ -216,6 +239,7 @@ def encode_welcome(welcome: Welcome) -> bytes:
             welcome.detail,
             attrs.astuple(welcome.settings),
         ],
+        welcome.origin,
     )
 
 
@@ -231,7 +255,9 @@ def decode_welcome(body: bytes) -> Welcome:
     return welcome
 
 
-def _encode(role: int, fields: list[Any]) -> bytes:
+def _encode(role: int, fields: list[Any], origin: Origin) -> bytes:
+    if origin != Origin():
+        fields = [*fields, attrs.astuple(origin)]
     return _MAGIC + bytes((PROTOCOL_VERSION, role)) + cbor2.dumps(fields)
 
 
@@ -255,7 +281,17 @@ def _decode(role: int, body: bytes, count: int) -> list[Any]:
     fields = decode_strict(bytes(body[head:]), depth_max=_DEPTH_MAX)
     if type(fields) is not list or len(fields) < count:
         raise WireError(f"a handshake must be an array of at least {count} elements")
-    return [*fields[:count], *map(_decode_settings, fields[count : count + 1])]
+    return [
+        *fields[:count],
+        *map(_decode_settings, fields[count : count + 1]),
+        *map(_decode_origin, fields[count + 1 : count + 2]),
+    ]
+
+
+def _decode_origin(values: Any) -> Origin:
+    if type(values) is not list:
+        raise WireError("the origin of a handshake must be an array of numbers")
+    return Origin(*values[: len(attrs.fields(Origin))])
 
 
 def _decode_settings(values: Any) -> Settings:
@@ -294,6 +330,8 @@ def _check_identity(handshake: Hello | Welcome) -> None:
     # NB: the frame size has the highest limit of all settings.
     for name, value in attrs.asdict(handshake.settings).items():
         checked_number(value, name, 0, FRAME_BYTES_LIMIT)
+    for name, value in attrs.asdict(handshake.origin, recurse=False).items():
+        checked_number(value, name)
 
 
 def _check_text(name: str, text: object, low: int, high: int) -> None:

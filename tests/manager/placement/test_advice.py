@@ -25,6 +25,7 @@ AUDITED = {
     "cli/_recovery/_text.py": 1,  # only if a numbered group was recovered
     "core/_election.py": 1,  # tested below
     "core/_membership.py": 2,  # tested below
+    "manager/_fence.py": 1,  # only on a node without placement
     "manager/_replicas.py": 2,  # one is tested below; `add_group` rejects the ids of placed groups
     "manager/_operations.py": 1,  # only if a numbered group is listed
     "manager/placement/_decommission.py": 1,  # only for numbered groups

@@ -57,6 +57,9 @@ from ._methods import METHODS, Method
 _REPORTS: Final = frozenset({"status", "groups", "nodes", "backup-keep"})
 """The methods that can be relayed although they are not about one group."""
 
+_WHILE_FENCED: Final = frozenset({"status", "groups", "group", "group-rankings", "mark-ready"})
+"""The methods with which an operator examines a fenced node, and lifts its fence."""
+
 _STRICT_SECONDS: Final = 10.0
 """How long a client's request waits for a new group to become strict, before it is retried."""
 
@@ -98,6 +101,8 @@ class NodeService:
         self, caller: Caller, method: str, arguments: Sequence[Any], send: SendPiece | None
     ) -> Any:
         """See `Service.call`."""
+        if method not in _WHILE_FENCED:
+            self._parts.fence.check()
         if method == "join":  # the only method for nodes that are not admitted
             request = arguments[0] if arguments else None
             return await self._parts.join_requests.handle(caller, request)
@@ -250,6 +255,7 @@ class NodeService:
     def _check_ask(self, caller: Caller, request: Ask) -> None:
         """Check that the client may send a request of this kind to its group."""
         key, kind = request.group, request.kind
+        self._parts.fence.check()
         if caller.node_id is not None:
             self._parts.join_requests.check_member(caller.node_id)
         right = _REQUEST_RIGHTS.get(kind)

@@ -1,0 +1,162 @@
+"""Keeps a node id with the process that holds it, for as long as that answers heartbeats.
+
+A copy of a node's disk has its store id, so its handshake looks like that of a restart. The first
+process decides which it is:
+
+- If its connections have closed, or it has been silent for an election timeout, this is a restart.
+- If it echoes a heartbeat that was sent after the second process appeared, that is a duplicate.
+- Until one of the two happens, the handshake waits.
+
+A duplicate stays rejected after the first process stops, or an ordinary restart of the original
+would hand its votes to a copy that has forgotten them.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+import attrs
+
+from .._types import Millis, NodeId
+from ..transport import UNDECIDED, Identity
+from ..wire import NO_STORE
+from ._clock import NodeClock
+from ._config import NodeContext
+from ._peers import Peers
+
+RECENT: Final = 30_000
+"""For how many milliseconds a rejection is reported. A rejected node redials more often."""
+
+_RIVALS_MAX: Final = 8
+"""The most rejected processes that are remembered per node id."""
+
+
+class _Process(NamedTuple):
+    store_id: str
+    incarnation: int
+    number: int
+    """`Origin.process`. Releases up to d51722c2 announce none, and have 0."""
+
+
+@attrs.define
+class _Rival:
+    """A process that has claimed the id of another."""
+
+    first_seen: Millis
+    last_seen: Millis = 0
+    has_other_store: bool = False
+    is_duplicate: bool = False
+
+
+def _process_of(peer: Identity) -> _Process:
+    return _Process(peer.store_id, peer.incarnation, peer.origin.process)
+
+
+class Duplicates:
+    """Knows which process holds each peer's id, and which others have claimed it."""
+
+    def __init__(self, given: NodeContext, peers: Peers, clock: NodeClock) -> None:
+        self._transport, self._peers, self._now = given.transport, peers, clock.now
+        self._timeout = given.config.timing().election_timeout
+        self._holders = dict[NodeId, tuple[_Process, Millis]]()
+        """The accepted process of each peer, and when it was first accepted."""
+        self._rivals = dict[NodeId, dict[_Process, _Rival]]()
+        self._rejecting = dict[NodeId, Millis]()
+        """When each peer last rejected this process as a duplicate."""
+
+    def check(self, peer: Identity) -> str | None:
+        """Return the reason to reject a process that has the expected store id, or None."""
+        node_id, process = peer.node_id, _process_of(peer)
+        if node_id not in self._holders or self._holders[node_id][0] == process:
+            return None
+        known = self._rivals.get(node_id, {}).get(process)
+        # NB: without a number, a duplicate looks like the original's next incarnation.
+        is_barred = known is not None and known.is_duplicate and process.number
+        if not is_barred and not self._is_held(node_id):
+            return None
+        rival = self._note(peer)
+        if not rival.is_duplicate and self._peers.answered_at(node_id) <= rival.first_seen:
+            return f"{UNDECIDED}: another process may still be running as node {node_id}"
+        rival.is_duplicate = True
+        return (
+            f"duplicate-node: another process was already running as node {node_id}, with the same"
+            " data directory or a copy of it: stop the copy"
+        )
+
+    def accept(self, peer: Identity) -> None:
+        """Make a process the holder of its node id."""
+        node_id, process = peer.node_id, _process_of(peer)
+        if node_id not in self._holders or self._holders[node_id][0] != process:
+            self._holders[node_id] = process, self._now()
+            rivals = self._rivals.get(node_id, {})
+            rivals.pop(process, None)
+            # The others may be earlier incarnations of this one, such as a start without its disk.
+            self._rivals[node_id] = {key: each for key, each in rivals.items() if each.is_duplicate}
+
+    def note_other_store(self, peer: Identity) -> None:
+        """Record a process that was rejected for its store id."""
+        self._note(peer).has_other_store = True
+
+    def forget(self, node_id: NodeId) -> None:
+        """Forget the processes of a node whose disk was replaced."""
+        self._holders.pop(node_id, None)
+        self._rivals.pop(node_id, None)
+
+    def _note(self, peer: Identity) -> _Rival:
+        rivals, process = self._rivals.setdefault(peer.node_id, {}), _process_of(peer)
+        rival = rivals[process] = rivals.pop(process, _Rival(self._now()))
+        rival.last_seen = self._now()
+        if len(rivals) > _RIVALS_MAX:
+            del rivals[next(iter(rivals))]
+        return rival
+
+    def _is_held(self, node_id: NodeId) -> bool:
+        """Return whether the accepted process may still be answering heartbeats."""
+        heard = max(self._holders[node_id][1], self._peers.answered_at(node_id))
+        if self._now() - heard >= self._timeout:
+            return False
+        link = self._transport.statistics().peers.get(node_id)
+        return link is not None and link.connected_lanes > 0
+
+    # Responses to this node's hellos.
+
+    def rejected_by(self, peer: NodeId, code: str) -> None:
+        if code == "duplicate-node":
+            self._rejecting[peer] = self._now()
+        elif code == "other-store":  # a rejection does not reveal the store id
+            self.note_other_store(Identity("", peer, NO_STORE, 0))
+
+    def accepted_by(self, peer: NodeId) -> None:
+        self._rejecting.pop(peer, None)
+
+    # Reports.
+
+    def rejecting(self) -> list[NodeId]:
+        """Return the peers that reject this process as a duplicate."""
+        return sorted(peer for peer, at in self._rejecting.items() if self._now() - at < RECENT)
+
+    def duplicated(self) -> list[NodeId]:
+        """Return the peers whose id a second process claims."""
+        return [
+            node_id
+            for node_id in sorted(self._rivals)
+            if any(
+                (each.is_duplicate or (each.has_other_store and self._peers.is_live(node_id)))
+                # A single attempt may be the delayed hello of a process that has ended.
+                and each.last_seen - each.first_seen >= self._timeout
+                for each in self._recent(node_id)
+            )
+        ]
+
+    def with_other_store(self) -> list[NodeId]:
+        """Return the peers that are down, and in whose place a process with another disk runs."""
+        return [
+            node_id
+            for node_id in sorted(self._rivals)
+            if not self._peers.is_live(node_id)
+            and any(each.has_other_store for each in self._recent(node_id))
+        ]
+
+    def _recent(self, node_id: NodeId) -> list[_Rival]:
+        rivals = self._rivals[node_id].values() if node_id in self._peers else ()
+        return [each for each in rivals if self._now() - each.last_seen < RECENT]
