@@ -86,3 +86,14 @@ async def test_a_node_joins_through_an_old_member(commit, release, tmp_path):
         async with node(tmp_path, {"join": old, "listen": new}) as joined:
             await until(lambda: why_not_ready(joined) is None)
             assert [group.name for group in await joined.list_groups()] == ["visits"]
+
+
+async def test_an_old_member_accepts_a_restart_and_rejects_an_empty_disk(release, tmp_path):
+    old, new = (f"127.0.0.1:{port}" for port in free_ports(2))
+    with old_member(release("d51722c2"), old):
+        for _ in range(2):
+            async with node(tmp_path / "first", {"join": old, "listen": new}) as joined:
+                assert [group.name for group in await joined.list_groups()] == ["visits"]
+                await until(lambda joined=joined: why_not_ready(joined) is None)
+        async with node(tmp_path / "empty", {"nodes": {1: old, 4: new}}) as empty:
+            await until(lambda: "node 1 knows it with another disk" in (why_not_ready(empty) or ""))

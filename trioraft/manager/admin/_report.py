@@ -39,6 +39,7 @@ from ._cluster_problems import (
     find_missing_directory,
     find_notes,
 )
+from ._identity_problems import find_own_rejection, find_peer_conflicts
 from ._memory import find_shortage
 from ._pending import has_exchange, report_pending
 
@@ -283,6 +284,8 @@ def why_not_ready(parts: NodeParts) -> str | None:
         return "the node is stopping"
     if (disk := _disk_state(parts)) != "works":
         return f"disk state: {disk}"
+    if (rejection := find_own_rejection(parts)) is not None:
+        return f"{rejection.title}: {rejection.text}"
     if reason := parts.joiner.why_not_admitted() or parts.joiner.why_not_reached():
         return reason
     if reason := parts.join_requests.why_not_registered():
@@ -334,6 +337,9 @@ def _problems(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Iterator[Rep
     me, disk = parts.node_id, _disk_state(parts)
     if disk != "works":
         yield _problem(f"disk-{disk}", *_describe_disk(me, disk), is_failure=True)
+    if (rejection := find_own_rejection(parts)) is not None:
+        yield from _worded([rejection])
+        return
     if (reason := parts.joiner.why_not_admitted()) is not None:
         # Its peers and groups are unreachable only for this reason.
         yield _problem("not-admitted", f"Node {me} is not admitted", reason, is_failure=True)
@@ -341,7 +347,9 @@ def _problems(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Iterator[Rep
     if (reason := parts.joiner.why_not_reached()) is not None:
         yield _problem("not-reached", f"No member has reached node {me}", reason, is_failure=True)
         return
-    is_alone = len(peers) > 1 and _is_isolated(parts, peers)
+    yield from _worded(find_peer_conflicts(parts))
+    replaced = parts.duplicates.with_other_store()
+    is_alone = len(peers) > 1 and _is_isolated(parts, peers) and not replaced
     if is_alone:
         title = f"Node {me} cannot reach any peer"
         text = (
@@ -366,7 +374,7 @@ def _problems(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Iterator[Rep
         )
         yield _problem("not-ready", f"Node {me} is not ready", text, is_failure=True)
     for node_id, peer in sorted(peers.items()):
-        if not peer.live and not is_alone:
+        if not peer.live and not is_alone and node_id not in replaced:
             yield _problem("node", *_describe_unreachable(parts, node_id, peer))
     yield from _worded(find_missing_directory(parts))
     yield from _group_problems(parts, "groups-impaired")

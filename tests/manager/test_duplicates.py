@@ -1,0 +1,139 @@
+"""A second process with the id of a node is rejected while the first answers heartbeats."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import attrs
+import pytest
+import trio
+
+from tests.manager.cluster import Cluster, eventually, running_cluster
+from tests.manager.test_stores import sees
+from trioraft import TransportError
+from trioraft.manager import node_report, why_not_ready
+from trioraft.transport._handshake import greet
+from trioraft.wire import Hello, Origin
+
+
+@asynccontextmanager
+async def connected() -> AsyncIterator[Cluster]:
+    with trio.fail_after(200):
+        async with running_cluster() as cluster:
+            await cluster.stop(3)
+            await cluster.start(3)  # so that an earlier incarnation exists
+            await eventually(lambda: sees(cluster, 1, 2, 3) and sees(cluster, 3, 1, 2))
+            await cluster.settle()
+            yield cluster
+
+
+def hello_of_a_copy(cluster: Cluster, *, later: int = 0, process: int = 7, **other: Any) -> Hello:
+    real = cluster.nodes[3].up.identity
+    hello = Hello(
+        "sim",
+        3,
+        1,
+        real.store_id,
+        real.incarnation + later,
+        "control",
+        real.settings,
+        Origin(process),
+    )
+    return attrs.evolve(hello, **other)
+
+
+async def rejection(cluster: Cluster, hello: Hello) -> str | None:
+    """Connect to node 1 from another host, and return the code of its rejection."""
+    async with cluster.network.dial(0, 1) as stream:
+        try:
+            await greet(stream, hello)
+        except TransportError as error:
+            return error.kind
+    return None
+
+
+def problems(cluster: Cluster, node_id: int) -> dict[str, str]:
+    found = node_report(cluster.nodes[node_id].up)["problems"]
+    return {each["kind"]: f"{each['title']}. {each['text']}" for each in found}
+
+
+@pytest.mark.parametrize(
+    ("copy", "code"),
+    [
+        ({"later": -1}, "duplicate-node"),
+        ({"later": 0}, "duplicate-node"),
+        ({"later": 1}, "duplicate-node"),
+        ({"later": 1, "process": 0}, "duplicate-node"),
+        ({"store_id": "ab" * 16}, "wrong-store"),
+    ],
+)
+async def test_a_second_process_is_rejected_and_reported(
+    virtual_time: None, copy: dict[str, Any], code: str
+) -> None:
+    async with connected() as cluster:
+        hello = hello_of_a_copy(cluster, **copy)
+        assert await rejection(cluster, hello) == code
+        assert not problems(cluster, 1)  # it may have been a delayed hello
+        await trio.sleep(2)
+        assert await rejection(cluster, hello) == code
+        assert sees(cluster, 1, 3)
+        found = problems(cluster, 1)
+        assert [*found] == ["duplicate-node"]
+        assert "node 3" in found["duplicate-node"]
+        await trio.sleep(31)
+        assert not problems(cluster, 1)
+
+
+async def test_a_duplicate_does_not_take_over_when_the_original_restarts(
+    virtual_time: None,
+) -> None:
+    async with connected() as cluster:
+        hello = hello_of_a_copy(cluster, later=1)
+        assert await rejection(cluster, hello) == "duplicate-node"
+        await cluster.stop(3)
+        await trio.sleep(3)
+        assert await rejection(cluster, hello) == "duplicate-node"
+        await cluster.start(3)
+        await eventually(lambda: sees(cluster, 1, 3), seconds=1)
+
+
+async def test_a_copy_of_an_earlier_release_does_not_bar_the_originals_restart(
+    virtual_time: None,
+) -> None:
+    async with connected() as cluster:
+        hello = hello_of_a_copy(cluster, later=1, process=0)
+        assert await rejection(cluster, hello) == "duplicate-node"
+        await cluster.crash(3)
+        assert await rejection(cluster, hello) is None
+
+
+async def test_a_restart_after_a_kill_is_not_delayed(virtual_time: None) -> None:
+    async with connected() as cluster:
+        hello = hello_of_a_copy(cluster, later=1)
+        await cluster.crash(3)
+        with trio.fail_after(0.05):
+            assert await rejection(cluster, hello) is None
+
+
+async def test_a_restart_after_a_power_cut_waits_one_election_timeout(virtual_time: None) -> None:
+    async with connected() as cluster:
+        cluster.network.set_loss(1, source=3)  # its connections stay open
+        began = trio.current_time()
+        assert await rejection(cluster, hello_of_a_copy(cluster, later=1)) is None
+        timeout = cluster.config.election_timeout
+        assert timeout / 2 < trio.current_time() - began < timeout + 0.05
+        assert "duplicate-node" not in problems(cluster, 1)
+
+
+async def test_a_rejected_process_reports_that_it_is_the_duplicate(virtual_time: None) -> None:
+    async with connected() as cluster:
+        manager = cluster.nodes[3].up
+        cluster.network.isolate(3)
+        await trio.sleep(2)
+        manager._parts.router.rejected_by(1, "duplicate-node")
+        assert [*problems(cluster, 3)] == ["duplicate-node"]
+        assert "duplicate of node 3" in (why_not_ready(manager) or "")
+        cluster.network.heal_all()
+        await eventually(lambda: not problems(cluster, 3), seconds=10)

@@ -1,0 +1,176 @@
+"""Nodes with empty disks do not become a second cluster, and a stale peer stops no real one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+import pytest
+import trio
+
+from tests.client.kit import connect
+from tests.manager.cluster import Cluster, address_of, eventually, running_cluster
+from tests.manager.placement.test_placement import Jobs, directory_of, placing, settle
+from tests.manager.test_duplicates import problems
+from tests.manager.test_stores import replace_disk, sees
+from trioraft import PlacementConfig, TransportError
+from trioraft._types import DIRECTORY
+from trioraft.manager import why_not_ready
+from trioraft.transport import Caller
+
+
+def fenced(cluster: Cluster) -> list[int]:
+    return [
+        node.node_id for node in cluster.running() if "fenced" in problems(cluster, node.node_id)
+    ]
+
+
+def with_voters(voters: Mapping[int, Sequence[int]]) -> Callable[[int], PlacementConfig]:
+    return lambda node_id: PlacementConfig(objects=[Jobs], directory=voters.get(node_id, [1, 2, 3]))
+
+
+async def lose_disks(cluster: Cluster, *node_ids: int) -> None:
+    for node_id in node_ids:
+        await replace_disk(cluster, node_id)
+    await cluster.start(*node_ids)
+
+
+async def test_two_empty_nodes_form_no_cluster(virtual_time: None) -> None:
+    async with placing(3) as cluster:
+        await cluster.nodes[1].up.create_group("jobs", Jobs)
+        await lose_disks(cluster, 2, 3)
+        await trio.sleep(15)
+        assert fenced(cluster) == [2, 3]
+        headline = next(iter(problems(cluster, 1).items()))
+        assert headline[0] == "lost-disk"
+        assert "trioraft recover" in headline[1]
+
+        # The survivor is stopped for its recovery, and the empty nodes are restarted.
+        await cluster.crash(1, 2, 3)
+        await cluster.start(2, 3)
+        await trio.sleep(40)
+        for node in cluster.running():
+            assert node.group(DIRECTORY).status().last_index == 0
+            assert "node 1 knows it with another disk" in (why_not_ready(node.up) or "")
+        service = cluster.nodes[2].up.service
+        for method in ("list-groups", "create-group", "backup", "backup-pin", "topology", "join"):
+            with pytest.raises(TransportError, match="mark-ready") as raised:
+                await service.call(Caller("test"), method, [], None)
+            assert raised.value.kind == "fenced"
+        with pytest.raises(TransportError):
+            await service.call(Caller("test"), "ask", [DIRECTORY, 1, 2, b""], None)
+
+        for node in cluster.running():
+            await node.up.service.call(Caller("test"), "mark-ready", [], None)
+        await cluster.crash(2)
+        await cluster.start(2)
+        await settle(cluster)
+        assert not fenced(cluster)
+
+
+async def test_a_cluster_that_began_without_the_survivor_is_fenced_when_it_returns(
+    virtual_time: None,
+) -> None:
+    async with placing(3) as cluster:
+        await cluster.nodes[1].up.create_group("jobs", Jobs)
+        await cluster.stop(1)
+        await lose_disks(cluster, 2, 3)
+        group = await cluster.nodes[2].up.create_group("other", Jobs, replicas=2)
+        assert not fenced(cluster)  # they look like two of three new nodes
+        await cluster.start(1)
+        await trio.sleep(5)
+        assert fenced(cluster) == [2, 3]
+        assert "--join" in problems(cluster, 2)["fenced"]
+        assert group.id in cluster.nodes[2].up.group_ids
+
+
+async def test_the_printed_steps_bring_back_a_node_and_clients_avoid_it(virtual_time: None) -> None:
+    async with placing(3) as cluster:
+        one = cluster.nodes[1].up
+        await one.create_group("jobs", Jobs)
+        await lose_disks(cluster, 3)
+        await trio.sleep(10)
+        for text in (problems(cluster, 3)["fenced"], problems(cluster, 1)["lost-disk"]):
+            assert "`trioraft rebalance --without 3 --wait` and `trioraft forget-store 3`" in text
+        async with connect(cluster, 3, 1) as client:
+            assert await client.open("jobs", Jobs).finish() == 1
+        await one.rebalance(without=[3])
+        await eventually(lambda: 3 not in directory_of(cluster.nodes[1]).nodes)
+        for node_id in (1, 2):
+            await cluster.nodes[node_id].up.forget_store(3)
+        await eventually(lambda: why_not_ready(cluster.nodes[3].up) is None)
+        await settle(cluster)
+        await one.rebalance()
+        await settle(cluster)
+        assert (await one.find_group("jobs")).nodes == (1, 2, 3)
+        await eventually(lambda: not any(problems(cluster, each) for each in (1, 2, 3)))
+
+        # It has joined through a membership change now, so even two peers cannot fence it.
+        for peer in (1, 2):
+            cluster.nodes[3].up._parts.router.rejected_by(peer, "wrong-store")
+        assert [*problems(cluster, 3)] == ["disputed"]
+        assert why_not_ready(cluster.nodes[3].up) is None
+
+
+async def test_a_disk_of_an_earlier_cluster_does_not_stop_the_present_one(
+    virtual_time: None,
+) -> None:
+    async with placing(3) as cluster:
+        await cluster.nodes[1].up.create_group("jobs", Jobs)
+        stale = [await replace_disk(cluster, node_id) for node_id in (1, 2, 3)][-1]
+        await cluster.start()
+        await cluster.nodes[1].up.create_group("jobs", Jobs)
+        await cluster.crash(1, 2, 3)
+        cluster.nodes[3].disk = stale
+        await cluster.start(3, 1, 2)  # a cold start, before the directory is applied
+        await trio.sleep(20)
+        assert fenced(cluster) == [3]
+        assert why_not_ready(cluster.nodes[1].up) is None
+        assert "Node 3 knows it with another disk" in problems(cluster, 1)["disputed"]
+        await cluster.stop(3)
+        await trio.sleep(31)
+        assert "disputed" not in problems(cluster, 1)
+
+
+@pytest.mark.parametrize(("has_groups", "expected"), [(True, [3]), (False, [1, 2, 3])])
+async def test_other_voters_fence_the_side_without_groups(
+    virtual_time: None, has_groups: bool, expected: list[int]
+) -> None:
+    async with placing(3, started=[1, 2], placement=with_voters({3: [2, 3]})) as cluster:
+        await settle(cluster)
+        if has_groups:
+            await cluster.nodes[1].up.create_group("jobs", Jobs, replicas=2)
+        await cluster.start(3)
+        await trio.sleep(5)
+        assert fenced(cluster) == expected
+        assert "other initial voters" in problems(cluster, 3)["fenced"]
+
+
+async def test_an_empty_node_that_is_not_an_initial_voter_is_not_ready(virtual_time: None) -> None:
+    async with placing(4) as cluster:
+        await settle(cluster)
+        await lose_disks(cluster, 4)
+        await trio.sleep(3)
+        assert "`trioraft forget-store 4`" in (why_not_ready(cluster.nodes[4].up) or "")
+
+
+async def test_a_first_node_that_lists_no_peers_is_fenced_by_those_that_dial_it(
+    virtual_time: None,
+) -> None:
+    async with placing(3, placement=with_voters(dict.fromkeys((1, 2, 3), (1,)))) as cluster:
+        await cluster.nodes[1].up.create_group("jobs", Jobs)
+        cluster.addresses[1] = {1: address_of(1)}
+        await lose_disks(cluster, 1)
+        await trio.sleep(10)
+        assert fenced(cluster) == [1]
+        assert "--join" in problems(cluster, 2)["lost-disk"]
+
+
+async def test_two_empty_nodes_elect_no_leader_of_a_numbered_group(virtual_time: None) -> None:
+    with trio.fail_after(100):
+        async with running_cluster() as cluster:
+            await eventually(lambda: sees(cluster, 1, 2, 3))
+            await lose_disks(cluster, 2, 3)
+            await trio.sleep(10)
+            assert fenced(cluster) == [2, 3]
+            assert "change-members" in problems(cluster, 2)["fenced"]
+            assert [cluster.nodes[each].group().status().term for each in (2, 3)] == [0, 0]
