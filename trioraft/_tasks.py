@@ -76,3 +76,19 @@ async def beside(task: Callable[[], Awaitable[None]]) -> AsyncIterator[None]:
         error = first_error(failure) if failure else error or group
     if error is not None:
         raise error
+
+
+@asynccontextmanager
+async def open_tasks() -> AsyncIterator[trio.Nursery]:
+    """Open a nursery that raises its first error without an exception group."""
+    try:
+        async with trio.open_nursery() as nursery:
+            yield nursery
+    except BaseExceptionGroup as group:
+        errors, others = group.split(Exception)
+        if errors is None or others is not None:
+            raise
+        error = first_error(errors)
+    else:
+        return
+    raise error

@@ -25,6 +25,7 @@ import attrs
 import trio
 
 from ..._errors import ConfigError, GroupNotFoundError, RaftError
+from ..._tasks import open_tasks
 from ..._types import GroupId, NodeId
 from ...client import PLACED_IDS, Connection
 from ...manager import DIRECTORY
@@ -35,7 +36,7 @@ from .._output import nodes
 from ._copier import Copier, FetchedDirectory
 from ._cut import Cut, CutError
 from ._part_file import PartFile
-from ._survey import Dial, Survey, open_tasks
+from ._survey import Dial, Survey
 
 _OPEN_ROUNDS: Final = 3
 """The number of rounds that accept new groups."""

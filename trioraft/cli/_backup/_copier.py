@@ -20,13 +20,14 @@ from ..._errors import (
     StorageError,
     TransportError,
 )
+from ..._tasks import open_tasks
 from ..._types import EntryId, GroupId, GroupKey, NodeId
 from ...client import Connection
 from ...manager import DIRECTORY, DirectoryCopy
 from ...wire import BackupHead, GroupCopy, SnapshotBytesError, decode_value
 from .._output import progress, size
 from ._part_file import PIECE_BYTES, PartFile
-from ._survey import Survey, open_tasks
+from ._survey import Survey
 
 _STAGGER: Final = 0.25
 """Seconds after which the next group is requested, although a node has not responded yet. Without

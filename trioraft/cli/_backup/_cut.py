@@ -27,9 +27,10 @@ from typing import Any, Final
 import trio
 
 from ..._errors import RaftError
+from ..._tasks import open_tasks
 from ..._types import GroupId, NodeId
 from ._copier import Copier, Pin
-from ._survey import Survey, open_tasks
+from ._survey import Survey
 
 ATTEMPTS: Final = 5
 _HOPS_MAX: Final = 20

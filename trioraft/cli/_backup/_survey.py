@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from typing import Final, TypeAlias, cast
 
 import trio
 
 from ..._errors import NotAllowedError, RaftError, TransportError
-from ..._tasks import first_error
+from ..._tasks import open_tasks
 from ..._types import GroupId, NodeId
 from ...client import Connection
 from .._connect import Report
@@ -21,22 +21,6 @@ Dial: TypeAlias = Callable[[NodeId, str], AbstractAsyncContextManager[Connection
 """Connects to the node with an id, at an address."""
 
 _RELAY_TIMEOUT: Final = 3.0
-
-
-@asynccontextmanager
-async def open_tasks() -> AsyncIterator[trio.Nursery]:
-    """Open a nursery that raises its first error without an exception group."""
-    try:
-        async with trio.open_nursery() as nursery:
-            yield nursery
-    except BaseExceptionGroup as group:
-        errors, others = group.split(Exception)
-        if errors is None or others is not None:
-            raise
-        error = first_error(errors)
-    else:
-        return
-    raise error
 
 
 class _Relayed:
