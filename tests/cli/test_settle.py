@@ -265,7 +265,8 @@ async def test_ordinary_traffic_is_not_in_doubt(virtual_time):
             )
             for id, address in addresses.items()
         }
-        nodes, locks = Nodes(None, stack, opened[1], addresses), []
+        nodes, locks = Nodes(opened[1], None, nursery), []
+        nodes.addresses = addresses
         nodes._opened.update(opened)
         for _ in range(8):
             survey = Survey(nodes, 5)

@@ -3,15 +3,25 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias, cast
+
+import trio
 
 from .._discovery import FILES, Target, discover, split_addresses
-from .._errors import ConfigError, GroupNotFoundError, RaftError, RejectedError, TransportError
+from .._errors import (
+    ConfigError,
+    GroupNotFoundError,
+    NotAllowedError,
+    RaftError,
+    RejectedError,
+    TransportError,
+)
 from .._paths import absolute_path
+from .._tasks import open_tasks
 from .._types import DIRECTORY, GroupId, NodeId
-from ..client import Cluster, Connection, connect as connect_cluster, connect_node
+from ..client import Cluster, Connection, RelayedLink, connect as connect_cluster, connect_node
 from ..transport import QuicAddress, TcpTransportConfig, TlsConfig, check_quic, parse_address
 from ._arguments import id_or_name, loose_id
 
@@ -22,6 +32,9 @@ _PEER_CONNECT_TIMEOUT: Final = 3.0
 """The connect timeout for other nodes. It is shorter, because commands can do without them."""
 
 Report: TypeAlias = dict[str, Any]
+
+Dial: TypeAlias = Callable[[NodeId, str], AbstractAsyncContextManager[Connection]]
+"""Connects to the node with an id, at an address."""
 
 
 def certificates_in(directory: str) -> TlsConfig:
@@ -55,45 +68,54 @@ def tls_for(options: Namespace, addresses: Iterable[str]) -> TlsConfig | None:
     return None
 
 
+def _dial(
+    options: Namespace, address: str, cluster_id: str, node_id: NodeId, timeout: float
+) -> AbstractAsyncContextManager[Connection]:
+    return connect_node(
+        address,
+        cluster_id=cluster_id,
+        node_id=node_id,
+        tls=tls_for(options, [address]),
+        config=TcpTransportConfig(connect_timeout=timeout, insecure=options.insecure),
+        operator=True,
+    )
+
+
 @asynccontextmanager
-async def connect(
-    options: Namespace, address: str | None = None, *, node_id: NodeId = 0
-) -> AsyncIterator[Connection]:
-    """Connect to the first reachable node of `target_of`, or to `address` in the same cluster.
+async def connect(options: Namespace) -> AsyncIterator[Connection]:
+    """Connect to the first reachable node of `target_of`. `open_nodes` also reaches the others.
 
     Raises:
         ConfigError: as `tls_for`.
         TransportError: no node is reachable. This is the first node's error.
     """
     target = target_of(options)
-    addresses = (address,) if address else target.addresses
-    tls = tls_for(options, addresses)
-    cluster_id = options.cluster or ("" if address else target.cluster_id)
+    tls_for(options, target.addresses)  # an error must not depend on which nodes are up
     failures: list[TransportError] = []
     async with AsyncExitStack() as stack:
-        for each in addresses:
-            is_optional = node_id or each != addresses[-1]
-            config = TcpTransportConfig(
-                connect_timeout=_PEER_CONNECT_TIMEOUT if is_optional else _CONNECT_TIMEOUT,
-                insecure=options.insecure,
-            )
+        for each in target.addresses:
+            timeout = _CONNECT_TIMEOUT if each == target.addresses[-1] else _PEER_CONNECT_TIMEOUT
             try:
-                connection = await stack.enter_async_context(
-                    connect_node(
-                        each,
-                        cluster_id=cluster_id,
-                        node_id=node_id,
-                        tls=tls,
-                        config=config,
-                        operator=True,
-                    )
-                )
+                opening = _dial(options, each, target.cluster_id, 0, timeout)
+                connection = await stack.enter_async_context(opening)
             except TransportError as error:
                 failures.append(error)
             else:
                 yield connection
                 return
     raise failures[0]
+
+
+async def dial_peers(options: Namespace, first: Connection) -> Dial:
+    """Return the function that connects to other nodes of the same cluster as `first`."""
+    # A node of another cluster may have the address of one of ours, as behind a port forward.
+    cluster_id = target_of(options).cluster_id
+    if not cluster_id:
+        with suppress(NotAllowedError):  # then the certificate names the cluster
+            cluster_id = (await first.call("status"))["node"]["cluster"]
+    return lambda node_id, address: _dial(
+        options, address, cluster_id, node_id, _PEER_CONNECT_TIMEOUT
+    )
 
 
 def open_cluster(options: Namespace, *, patience: float) -> AbstractAsyncContextManager[Cluster]:
@@ -124,42 +146,98 @@ class FoundGroup(NamedTuple):
 
 
 class Nodes:
-    """The connections of one command, each opened when it is first needed."""
+    """The connections of one command, each opened when it is first needed. A node that cannot be
+    reached directly, as behind a port forward, is called through the first node.
 
-    def __init__(
-        self, options: Namespace, stack: AsyncExitStack, first: Connection, known: dict[NodeId, str]
-    ) -> None:
-        self._options, self._stack = options, stack
+    Args:
+        dial: None restricts the command to the node of `first`.
+        nursery: holds the other connections.
+    """
+
+    def __init__(self, first: Connection, dial: Dial | None, nursery: trio.Nursery) -> None:
         self.first: Final = first
-        self.addresses: Final = known
-        self._opened: dict[NodeId, Connection | TransportError] = {first.node_id: first}
+        self._dial, self._nursery = dial, nursery
+        self.addresses: dict[NodeId, str] = {}
+        self._opened: dict[NodeId, Connection] = {first.node_id: first}
+        self._failures: dict[NodeId, TransportError] = {}
 
     async def any_of(self, node_ids: Iterable[NodeId]) -> Connection:
         """Return a connection to one of these nodes.
 
         Raises:
-            TransportError: none can be reached. A node is dialed only once.
+            ConfigError: as `reach`.
+            TransportError: none can be reached. A node that was unreachable is not tried again.
         """
         failure = TransportError("away", None, "no member of the group has a known address")
         for node_id in sorted(node_ids, key=lambda each: each != self.first.node_id):
-            if node_id not in self._opened and node_id in self.addresses:
+            if node_id not in self._failures:
                 try:
-                    opening = connect(self._options, self.addresses[node_id], node_id=node_id)
-                    self._opened[node_id] = await self._stack.enter_async_context(opening)
+                    return await self.reach(node_id)
                 except TransportError as error:
-                    self._opened[node_id] = error
-            found = self._opened.get(node_id, failure)
-            if not isinstance(found, TransportError):
-                return found
-            failure = found
+                    self._failures[node_id] = error
+            failure = self._failures[node_id]
         raise failure
+
+    async def reach(self, node_id: NodeId) -> Connection:
+        """Return an open connection to a node, or a stand-in that has its `call` and `stream`.
+
+        Raises:
+            ConfigError: as `tls_for`, and the first node cannot relay.
+            TransportError: the node is unreachable.
+        """
+        connection = self._opened.get(node_id)
+        if connection is None or connection.has_ended:
+            try:
+                connection = await self._connect(node_id)
+            except RaftError as error:
+                connection = await self._relay(node_id, error)
+            self._opened[node_id] = connection
+        return connection
+
+    def drop(self, node_id: NodeId) -> None:
+        """Make `reach` choose a path again, after a call through the first node has failed."""
+        if isinstance(self._opened.get(node_id), RelayedLink):
+            del self._opened[node_id]
+
+    async def _connect(self, node_id: NodeId) -> Connection:
+        is_first = node_id == self.first.node_id
+        address = self.first.address if is_first else self.addresses.get(node_id)
+        if self._dial is None or address is None:
+            text = "the connection was closed" if is_first else "its address is unknown"
+            raise TransportError("away", node_id, f"node {node_id} is unreachable: {text}")
+        connection: Connection = await self._nursery.start(_keep, self._dial(node_id, address))
+        return connection
+
+    async def _relay(self, node_id: NodeId, failure: RaftError) -> Connection:
+        """Return a path through the first node, or else raise the error that says most."""
+        if node_id != self.first.node_id:
+            link = RelayedLink(self._opened[self.first.node_id], node_id)
+            try:
+                with trio.move_on_after(_PEER_CONNECT_TIMEOUT):
+                    await link.call("nodes")
+                    return cast(Connection, link)
+            except RaftError as error:  # the node is down, or one of the two is too old
+                is_down = isinstance(error, TransportError) and error.kind == "away"
+                if is_down and isinstance(failure, ConfigError):  # TLS would not help
+                    raise
+        raise failure
+
+
+async def _keep(
+    opening: AbstractAsyncContextManager[Connection], *, task_status: trio.TaskStatus[Connection]
+) -> None:
+    async with opening as connection:
+        task_status.started(connection)
+        await connection.ended.wait()
 
 
 @asynccontextmanager
 async def open_nodes(options: Namespace) -> AsyncIterator[Nodes]:
-    async with AsyncExitStack() as stack:
-        first = await stack.enter_async_context(connect(options))
-        yield Nodes(options, stack, first, await first.call("nodes"))
+    async with connect(options) as first, open_tasks() as nursery:
+        cluster = Nodes(first, await dial_peers(options, first), nursery)
+        cluster.addresses = await first.call("nodes")
+        yield cluster
+        nursery.cancel_scope.cancel()
 
 
 async def find_group(cluster: Nodes, text: str) -> FoundGroup:
@@ -234,19 +312,22 @@ async def _locate(connection: Connection, name: str) -> FoundGroup:
     return FoundGroup(row["id"], row["name"], row["nodes"])
 
 
-@asynccontextmanager
-async def at_member(options: Namespace) -> AsyncIterator[tuple[Connection, GroupId]]:
-    """Connect to a node that hosts `options.group`, and yield the connection and the group id.
+async def find_member(cluster: Nodes, group: GroupId | str) -> tuple[Connection, GroupId]:
+    """Return a connection to a node that hosts a group, and the group's id.
 
     An id is not looked up in the group directory, so it also works while that has no leader.
     """
-    if isinstance(options.group, int):
-        async with connect(options) as connection:
-            yield connection, options.group
-    else:
-        async with open_nodes(options) as cluster:
-            group = await _look_up(cluster.first, options.group)
-            yield await cluster.any_of(group.nodes), group.id
+    if isinstance(group, int):
+        return cluster.first, group
+    found = await _look_up(cluster.first, group)
+    return await cluster.any_of(found.nodes), found.id
+
+
+@asynccontextmanager
+async def at_member(options: Namespace) -> AsyncIterator[tuple[Connection, GroupId]]:
+    """Yield the result of `find_member` for `options.group`."""
+    async with open_nodes(options) as cluster:
+        yield await find_member(cluster, options.group)
 
 
 _ADVICE: Final = {

@@ -110,7 +110,7 @@ class Survey:
     # --- requests ---------------------------------------------------------------------------------
 
     async def _call(self, node_id: NodeId, method: str, *arguments: Any) -> Any:
-        # Connections outlive the time limit, so they are opened outside of it.
+        # Connecting has a time limit of its own.
         connection = await self._cluster.any_of([node_id])
         with trio.move_on_after(self._timeout):
             return await connection.call(method, *arguments)

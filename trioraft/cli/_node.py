@@ -16,7 +16,6 @@ from argparse import Namespace
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import (
-    AsyncExitStack,
     asynccontextmanager,
     suppress,
 )
@@ -38,7 +37,7 @@ from .._types import GroupId, NodeId
 from ..client import Connection
 from ..transport import check_distinct
 from ._client import bounded
-from ._connect import Report, at_member, connect, find_name
+from ._connect import Nodes, Report, at_member, connect, find_member, find_name, open_nodes
 from ._output import (
     EXIT_OK,
     EXIT_PROBLEM,
@@ -69,21 +68,23 @@ async def _at_leader(
     """Connect to a group's leader, or to any member if that fails. Yield the connection and the
     group's report.
     """
-    async with AsyncExitStack() as stack:
-        connection, group_id = await stack.enter_async_context(at_member(options))
-        report = await connection.call("group", group_id)
-        leader = report["leader"]
-        # Only the node itself knows why its replica has stopped.
-        has_stopped = (report["trouble"] or {}).get("kind") == "stopped"
-        if leader not in (None, connection.node_id) and not (has_stopped and is_explaining):
-            with suppress(RaftError):
-                nodes = (await connection.call("status"))["nodes"]
-                address = next((node["address"] for node in nodes if node["node"] == leader), None)
-                there = connect(options, address, node_id=leader)
-                other = await stack.enter_async_context(there)
-                report = await other.call("group", group_id)
-                connection = other
-        yield connection, report
+    async with open_nodes(options) as cluster:
+        yield await _find_leader(cluster, options.group, is_explaining=is_explaining)
+
+
+async def _find_leader(
+    cluster: Nodes, group: GroupId | str, *, is_explaining: bool = False
+) -> tuple[Connection, Report]:
+    connection, group_id = await find_member(cluster, group)
+    report = await connection.call("group", group_id)
+    leader = report["leader"]
+    # Only the node itself knows why its replica has stopped.
+    has_stopped = (report["trouble"] or {}).get("kind") == "stopped"
+    if leader not in (None, connection.node_id) and not (has_stopped and is_explaining):
+        with suppress(RaftError):
+            other = await cluster.any_of([leader])
+            return other, await other.call("group", group_id)
+    return connection, report
 
 
 # --- status and top -------------------------------------------------------------------------------

@@ -74,7 +74,7 @@ async def _try_upgrade(cluster: Nodes, group: FoundGroup, options: Namespace) ->
     """Upgrade one group. A failure is a result, so that it does not hold up the other groups."""
     row: Report = {"group": group.id, "before": None, "after": None, "error": None}
     try:
-        # Connections outlive the time limit, so they are opened outside of it.
+        # Connecting has a time limit of its own.
         connection = await cluster.any_of(group.nodes)
         found = await connection.call("code-versions", group.id)
         if found is None:

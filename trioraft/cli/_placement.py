@@ -11,7 +11,7 @@ import attrs
 from .._errors import ConfigError, TransportError
 from .._types import NodeId
 from ..client import PlannedMove, describe_blocked, follow_moves, read_move
-from ._connect import connect
+from ._connect import connect, open_nodes
 from ._output import (
     EXIT_OK,
     EXIT_PROBLEM,
@@ -104,15 +104,16 @@ async def forget_node(options: Namespace) -> int:
 async def forget_store(options: Namespace) -> int:
     """Make all other nodes forget a node's store id, so that it can rejoin with an empty disk."""
     missed = list[NodeId]()
-    async with connect(options) as connection:
+    async with open_nodes(options) as cluster:
+        connection = cluster.first
         await connection.call("forget-store", *_forgotten(options))
         asked = [connection.node_id]
         for node in (await connection.call("status"))["nodes"]:
             if node["node"] in (connection.node_id, options.forgotten):
                 continue
             try:
-                async with connect(options, node["address"], node_id=node["node"]) as other:
-                    await other.call("forget-store", *_forgotten(options))
+                other = await cluster.any_of([node["node"]])
+                await other.call("forget-store", *_forgotten(options))
                 asked.append(node["node"])
             except TransportError as error:
                 print_error(str(error), error)

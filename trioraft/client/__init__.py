@@ -39,6 +39,7 @@ from ._connection import (
     connect_node as connect_node,
     connect_peer as connect_peer,
 )
+from ._contacts import RelayedLink as RelayedLink
 from ._group import RemoteGroup as RemoteGroup, Route as Route
 from ._letters import (
     DeadLetter as DeadLetter,

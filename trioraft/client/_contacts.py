@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, Final
 
 import attrs
@@ -12,7 +12,7 @@ from .._errors import BusyError, ConfigError, WireError
 from .._types import GroupKey, NodeId
 from ..transport import Reply
 from ..wire import RequestKind
-from ._connection import Connection
+from ._connection import Connection, Parts
 
 
 @attrs.define(eq=False)
@@ -71,6 +71,9 @@ class RelayedLink:
 
     async def call(self, method: str, *arguments: Any) -> Any:
         return await self._gateway.call("relay", self.node_id, method, *arguments)
+
+    def stream(self, method: str, *arguments: Any) -> AbstractAsyncContextManager[Parts]:
+        return self._gateway.stream("relay", self.node_id, method, *arguments)
 
     def cancel(self, number: int) -> None:
         self._gateway.cancel(number)

@@ -30,13 +30,14 @@ from ..._types import GroupId, NodeId
 from ...client import PLACED_IDS, Connection
 from ...manager import DIRECTORY
 from ...wire import BackupGaps, GroupCopy
+from .._connect import Dial
 from .._defaults import BACKUP_TIMEOUT
 from .._names import ids_of
 from .._output import nodes
 from ._copier import Copier, FetchedDirectory
 from ._cut import Cut, CutError
 from ._part_file import PartFile
-from ._survey import Dial, Survey
+from ._survey import Survey
 
 _OPEN_ROUNDS: Final = 3
 """The number of rounds that accept new groups."""

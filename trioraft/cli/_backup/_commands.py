@@ -6,20 +6,19 @@ import os
 import shlex
 from argparse import Namespace
 from collections.abc import Mapping
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
-from copy import copy as shallow_copy
+from contextlib import AsyncExitStack, suppress
 from datetime import UTC, datetime
 from typing import Any
 
 from ..._discovery import split_addresses
-from ..._errors import ConfigError, NotAllowedError, StorageError
+from ..._errors import ConfigError, StorageError
 from ..._paths import expand_home
-from ..._types import GroupId, NodeId
-from ...client import PLACED_IDS, Connection
+from ..._types import GroupId
+from ...client import PLACED_IDS
 from ...storage import FileStorage, WalStorage
 from ...transport import parse_address
 from ...wire import GroupCopy
-from .._connect import connect, target_of
+from .._connect import connect, dial_peers, target_of
 from .._floor import choose_floor, floor_lines
 from .._output import (
     EXIT_OK,
@@ -49,19 +48,10 @@ async def back_up_groups(options: Namespace) -> int:
     async with AsyncExitStack() as stack:
         target = await stack.enter_async_context(local_target(options.file))
         first = await stack.enter_async_context(connect(options))
-        # A node of another cluster must not pass for one of ours that once had its address.
-        pinned = shallow_copy(options)
-        if not options.cluster and not options.local:
-            with suppress(NotAllowedError):  # then the certificate names the cluster
-                pinned.cluster = (await first.call("status"))["node"]["cluster"]
-
-        def dial(node_id: NodeId, address: str) -> AbstractAsyncContextManager[Connection]:
-            return connect(pinned, address, node_id=node_id)
-
         outcome = await back_up(
             first,
             target,
-            dial=None if options.local else dial,
+            dial=None if options.local else await dial_peers(options, first),
             groups=options.group,
             stale=options.stale,
             patience=options.timeout,

@@ -3,37 +3,15 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager, suppress
-from functools import partial
-from typing import Final, TypeAlias, cast
 
 import trio
 
-from ..._errors import NotAllowedError, RaftError, TransportError
+from ..._errors import NotAllowedError, RaftError
 from ..._tasks import open_tasks
 from ..._types import GroupId, NodeId
 from ...client import Connection
-from .._connect import Report
+from .._connect import Dial, Nodes, Report
 from .._node import read_groups
-
-Dial: TypeAlias = Callable[[NodeId, str], AbstractAsyncContextManager[Connection]]
-"""Connects to the node with an id, at an address."""
-
-_RELAY_TIMEOUT: Final = 3.0
-
-
-class _Relayed:
-    """Stands in for a connection, and calls a node through another."""
-
-    def __init__(self, via: Connection, node_id: NodeId) -> None:
-        self._via, self.node_id = via, node_id
-        self.call = partial(via.call, "relay", node_id)
-        self.stream = partial(via.stream, "relay", node_id)
-
-    @property
-    def has_ended(self) -> bool:
-        return self._via.has_ended
 
 
 class Survey:
@@ -45,9 +23,9 @@ class Survey:
     """
 
     def __init__(self, first: Connection, dial: Dial | None, nursery: trio.Nursery) -> None:
-        self.first, self._dial, self._nursery = first, dial, nursery
+        self.first, self._is_local = first, dial is None
+        self._nodes = Nodes(first, dial, nursery)
         self.connections: dict[NodeId, Connection] = {first.node_id: first}
-        self._addresses: dict[NodeId, str] = {}
         self.failures: dict[NodeId, RaftError] = {}
         """The nodes that did not respond to the latest survey."""
         self.listed = set[NodeId]()
@@ -68,16 +46,14 @@ class Survey:
             async with open_tasks() as tasks:
                 for node_id in sorted(pending):
                     tasks.start_soon(self._ask, node_id, named)
-            pending = set() if self._dial is None else named - asked
+            pending = set() if self._is_local else named - asked
 
     async def _ask(self, node_id: NodeId, named: set[NodeId]) -> None:
         try:
-            connection = self.connections.get(node_id)
-            if connection is None or connection.has_ended:
-                connection = self.connections[node_id] = await self._connect(node_id)
-            if self._dial is not None:
+            connection = self.connections[node_id] = await self._nodes.reach(node_id)
+            if not self._is_local:
                 addresses = await connection.call("nodes")
-                self._addresses |= addresses
+                self._nodes.addresses |= addresses
                 named.update(addresses)
             try:
                 rows = await read_groups(connection)
@@ -86,6 +62,7 @@ class Survey:
                 return
         except RaftError as error:
             self.connections.pop(node_id, None)
+            self._nodes.drop(node_id)
             self.failures[node_id] = error
             return
         self.listed.add(node_id)
@@ -93,30 +70,6 @@ class Survey:
             self.replicas[row["group"]][node_id] = row
             if row.get("role") == "leader":  # other replicas may name members that have left
                 named.update(row["voters"], row["learners"])
-
-    async def _connect(self, node_id: NodeId) -> Connection:
-        """Connect directly or, as behind a port forward, through the first node."""
-        try:
-            return await self._connect_directly(node_id)
-        except RaftError:
-            if (via := self.connections.get(self.first.node_id)) and via.node_id != node_id:
-                relayed = cast(Connection, _Relayed(via, node_id))
-                # This fails if the node is down, or if the first node's release cannot relay.
-                with suppress(RaftError), trio.move_on_after(_RELAY_TIMEOUT):
-                    await relayed.call("nodes")
-                    return relayed
-            raise
-
-    async def _connect_directly(self, node_id: NodeId) -> Connection:
-        is_first = node_id == self.first.node_id
-        if is_first and not self.first.has_ended:
-            return self.first
-        address = self.first.address if is_first else self._addresses.get(node_id)
-        if self._dial is None or address is None:
-            text = "the connection was closed" if is_first else "its address is unknown"
-            raise TransportError("away", node_id, text)
-        connection: Connection = await self._nursery.start(_keep, self._dial(node_id, address))
-        return connection
 
     def sources(self, group_id: GroupId) -> list[NodeId]:
         """Return the nodes to copy a group from, best first."""
@@ -147,11 +100,3 @@ class Survey:
         led = {each: {*row["voters"]} for each, row in rows.items() if row.get("role") == "leader"}
         is_split = any(one.isdisjoint(other) for one in led.values() for other in led.values())
         return sorted(led) if is_split and len(led) > 1 else []
-
-
-async def _keep(
-    opening: AbstractAsyncContextManager[Connection], *, task_status: trio.TaskStatus[Connection]
-) -> None:
-    async with opening as connection:
-        task_status.started(connection)
-        await connection.ended.wait()

@@ -54,7 +54,12 @@ from ._converter import RequestConverter
 from ._long_checks import LongChecks, WalkFunction
 from ._methods import METHODS, Method
 
-_REPORTS: Final = frozenset({"status", "groups", "nodes", "backup-keep"})
+_REPORTS: Final = frozenset(
+    {
+        *("status", "groups", "nodes", "backup-keep", "forget-store"),
+        *("pending-groups", "channel-ends", "find-transaction"),
+    }
+)
 """The methods that can be relayed although they are not about one group."""
 
 _WHILE_FENCED: Final = frozenset({"status", "groups", "group", "group-rankings", "mark-ready"})
