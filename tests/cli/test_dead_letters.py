@@ -151,3 +151,11 @@ def test_an_asyncio_client(cluster):
 def test_mistakes_are_rejected_before_connecting(words, fact):
     ran = run("dead-letters", "--node=unix:/nonexistent/trioraft.sock", *words.split())
     assert (ran.code, fact in ran.err) == (2, True)
+
+
+def test_delete_group_counts_the_letters_that_are_lost(cluster):
+    fail("doomed", "first", "later")
+    ran = run("delete-group", "doomed")
+    assert (ran.code, "--yes" in ran.err, "It has 2 dead letters" in ran.err) == (2, True, True)
+    ran = run("delete-group", "doomed", "--yes")
+    assert (ran.code, "2 dead letters" in ran.out, "message" in ran.out) == (0, True, False)

@@ -60,6 +60,11 @@ _PROGRESS_INTERVAL: Final = 1.0
 _PAGE: Final = 100
 """The number of groups fetched per request."""
 
+_UNFINISHED: Final = {"messages": "undelivered message", "dead_letters": "dead letter"}
+"""What `delete-group` counts, by its key in a group's ``pending``."""
+
+_COUNT_TIMEOUT: Final = 8.0
+
 
 @asynccontextmanager
 async def _at_leader(
@@ -562,9 +567,26 @@ async def resize_group(options: Namespace) -> int:
 
 
 async def delete_group(options: Namespace) -> int:
-    if not options.yes:
-        raise ConfigError(f"this removes the last copy of group {options.name!r}, too: pass --yes")
-    async with connect(options) as connection:
-        options.name = await find_name(connection, options.name)
-        await connection.call("delete-group", options.name)
-    return finish(options, {"name": options.name}, [f"group {options.name} is deleted"])
+    async with open_nodes(options) as cluster:
+        name = await find_name(cluster.first, options.name)
+        counts = await _count_unfinished(cluster, name)
+        unfinished = " and ".join(
+            counted(count, _UNFINISHED[key]) for key, count in counts.items() if count
+        )
+        if not options.yes:
+            text = f"this removes the last copy of group {name!r}, too: pass --yes"
+            if None in counts.values():
+                text += ". Its undelivered messages and dead letters could not be counted"
+            raise ConfigError(text + f". It has {unfinished}" * any(counts.values()))
+        await cluster.first.call("delete-group", name)
+    had = f"; it had {unfinished} when the deletion began" * any(counts.values())
+    return finish(options, {"name": name, **counts}, [f"group {name} is deleted{had}"])
+
+
+async def _count_unfinished(cluster: Nodes, name: str) -> dict[str, int | None]:
+    """Return the `_UNFINISHED` counts, or None for each: a broken group must remain deletable."""
+    with suppress(RaftError), trio.move_on_after(_COUNT_TIMEOUT):
+        _, report = await _find_leader(cluster, name)
+        if "pending" in report:  # the replica is open
+            return {key: (report["pending"] or {}).get(key, 0) for key in _UNFINISHED}
+    return dict.fromkeys(_UNFINISHED)
