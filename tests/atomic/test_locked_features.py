@@ -214,13 +214,13 @@ async def test_a_follower_of_changes_is_woken_by_the_outcome(commits, caller):
 
     async with pair(Account, caller) as (world, accounts):
         async with prepared(world, commits, deposit):
-            for account, seen in zip(accounts, seens := ([], []), strict=True):
+            for account, seen in zip(accounts, sightings := ([], []), strict=True):
                 world.start(follow, account, seen)
             await trio.sleep(1)
-            assert [{*seen} for seen in seens] == [{10}] * 2
-            counts = [*map(len, seens)]
+            assert [{*seen} for seen in sightings] == [{10}] * 2
+            counts = [*map(len, sightings)]
         await trio.sleep(0.5)
-        for seen, count in zip(seens, counts, strict=True):
+        for seen, count in zip(sightings, counts, strict=True):
             assert seen[count:][-1] == 10 + 5 * commits
 
 
