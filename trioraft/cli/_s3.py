@@ -272,6 +272,8 @@ class _Object:
             raise StorageError("exists", self.url, _EXISTS) from None
         except (BaseError, OSError, ValueError) as error:
             raise self._explain(str(error)) from None
+        except trio.Cancelled:
+            raise
         except BaseException as error:
             if type(error).__name__ != "PanicException":  # the class cannot be imported
                 raise
