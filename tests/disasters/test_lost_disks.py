@@ -239,3 +239,18 @@ async def test_a_majority_that_was_overlooked_is_not_set_aside(
         await site.stop([2, 3])
         ran = await site.run(f"recover d2 1.survey 2.survey {ALONE}")
         assert "d2 has changed since its survey" in ran.err
+
+
+@pytest.mark.usefixtures("virtual_time")
+async def test_recovering_one_group_does_not_split_the_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with open_site(tmp_path, monkeypatch, 5, random.Random(1)) as site:
+        for name in "ab":
+            await site.create(name, 3)
+        holders = await holders_of(site)
+        name = next(name for name in holders if {4, 5} <= {*holders[name]})
+        await lose(site, (4, 5))
+        assert (await site.run(f"recover d{min(holders[name])} --group {name} {ALONE}")).code == 0
+        await site.start([1, 2, 3])
+        await check(site, holders, (4, 5), {})

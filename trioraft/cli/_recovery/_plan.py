@@ -154,7 +154,9 @@ def make_plan(
             names[group.id] = name
     wanted = {each: group for each, group in groups.items() if not chosen or each in chosen}
     named = [group for group in wanted.values() if group.id in PLACED_IDS]
-    if source and not answering and any(group.verdict == "recover" for group in named):
+    # Without a majority here, it may have one elsewhere, so it is recovered only if it is chosen.
+    is_lossless = directory is not None and directory.verdict in ("alive", "done")
+    if is_lossless and not answering and any(group.verdict == "recover" for group in named):
         wanted = {DIRECTORY: groups[DIRECTORY], **wanted}
     if DIRECTORY in wanted and not answering and _is_outdated(wanted, listing):
         old = wanted[DIRECTORY]
