@@ -10,7 +10,8 @@ import trio
 from tests.manager.admin.test_startup import propose
 from tests.manager.cluster import Cluster, eventually, running_cluster
 from tests.manager.placement.test_placement import Jobs, placing, settle
-from trioraft import ConfigError
+from tests.manager.test_diverged_replicas import Tables, account_of, told
+from trioraft import ConfigError, ReplicaDiffers
 from trioraft.group import driver_of
 from trioraft.manager import ok_to_stop, why_not_ready
 from trioraft.manager.admin import _survey
@@ -140,3 +141,23 @@ def test_a_joint_configuration_needs_both_majorities() -> None:
     assert group.has_majority({1, 2, 4})
     assert not group.has_majority({1, 4, 5})
     assert not group.has_majority({1, 2, 3})
+
+
+async def test_a_diverged_replica_still_votes(virtual_time: None) -> None:
+    async with running_cluster(machine=Tables) as cluster:  # which cannot be repaired
+        leader = await cluster.leader()
+        diverged, third = sorted({1, 2, 3} - {leader.node_id})
+        await leader.group().propose("a")
+        await all_ready(cluster)
+        await cluster.nodes[diverged].group().read_barrier()
+        account_of(cluster, diverged).tables["a"] = 50
+        await leader.group().propose("b")
+        await eventually(lambda: diverged in told(cluster, ReplicaDiffers))
+        assert (await check(cluster, diverged))["answer"] == "yes"
+        report = await check(cluster, third)
+        assert (report["answer"], names(report, "would_lose")) == ("no", [1])
+        await cluster.crash(third)
+        await trio.sleep(4)
+        assert await leader.group().propose("a") == 2
+        report = await check(cluster, diverged, at=diverged)
+        assert (report["answer"], names(report, "would_lose")) == ("no", [1])

@@ -129,6 +129,8 @@ def _why_not_counted(found: Survey, group: Group, node_id: NodeId, mark: Index) 
     replica, newest = group.replicas.get(node_id), group.newest
     if replica is None or replica.state == State.BROKEN:
         return f"the replica on node {node_id} is missing or has failed"
+    if replica.state == State.DIVERGED:
+        return f"the replica on node {node_id} differs from the majority"
     if node_id in found.unready:
         return f"node {node_id} is not ready ({found.unready[node_id]})"
     if replica.state not in (State.LED, State.CLOSED):

@@ -41,6 +41,8 @@ class State(enum.IntEnum):
     """It has no leader, or waits for `add_group`."""
     BROKEN = 4
     """It has failed, cannot be opened, or is not a member."""
+    DIVERGED = 5
+    """Its state machine is halted. It still votes and stores the log."""
 
 
 class Replica(NamedTuple):
@@ -166,8 +168,10 @@ def _describe(parts: NodeParts, group_id: GroupId) -> Replica:
     is_broken = hosting.failure_of(group_id) is not None
     if (group := hosting.opened.get(group_id)) is not None:
         core = group.core
-        is_broken |= core.is_out or group.applier.halted is not None
+        is_broken |= core.is_out
         state = State.WAITING if group.leader is None else State.LED
+        if group.applier.halted is not None:
+            state = State.DIVERGED
         last, configuration = core.log.last, core.configuration
         commit, applied = core.commit_index, group.applier.applied_index
     else:
