@@ -344,15 +344,16 @@ class _Object:
             try:
                 await self._request(put)
             except StorageError as error:
-                # After a lost response the write may have succeeded, and then a retry fails.
-                with suppress(StorageError):
-                    if await self._has_content_of(path, size):
-                        return
-                # The library does not repeat a create-only write that was interrupted.
-                if not isinstance(error, _NoResponseError) or time.monotonic() >= deadline:
-                    raise
+                failure = error
             else:
                 return
+            # After a lost response the write may have succeeded, and then a retry fails.
+            with suppress(StorageError):
+                if await self._has_content_of(path, size):
+                    return
+            # The library does not repeat a create-only write that was interrupted.
+            if not isinstance(failure, _NoResponseError) or time.monotonic() >= deadline:
+                raise failure
             await trio.sleep(1)
             await self.check_free()
 
