@@ -3,7 +3,6 @@
 import shutil
 import socket
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
-from types import SimpleNamespace
 
 import pytest
 import trio
@@ -11,6 +10,7 @@ import trio
 import trioraft
 from tests.cli.kit import run
 from tests.manager.cluster import Cluster, address_of
+from tests.manager.service.test_service import Nothing
 from trioraft import command, step
 from trioraft.cli._connect import Nodes
 from trioraft.cli._doubts import Member, Survey, Transaction
@@ -282,7 +282,7 @@ async def test_ordinary_traffic_is_not_in_doubt(virtual_time):
 
 @pytest.mark.parametrize("call", [("settle", 3, 1, True), ("close-channel", 3, "u#1", "", True)])
 async def test_a_change_needs_the_right_to_operate(call):
-    service = NodeService(Operations(SimpleNamespace(node_id=1, nursery=None), None), {})
+    service = NodeService(Operations(Nothing(), None), {})
     with pytest.raises(trioraft.NotAllowedError, match="no right to operate"):
         await service.call(Caller("here", "reader"), call[0], call[1:], None)
 

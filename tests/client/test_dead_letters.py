@@ -1,7 +1,6 @@
 """Listing, retrying and dropping dead letters, from a client and from a node."""
 
 from contextlib import asynccontextmanager
-from types import SimpleNamespace
 
 import attrs
 import pytest
@@ -12,6 +11,7 @@ from tests.exchange.test_courier import boxes, last_index, replica_of
 from tests.exchange.test_dead_letters import Shop, letters
 from tests.exchange.test_unavailable import lock_for_a_lost_coordinator
 from tests.manager.cluster import Journal, address_of, eventually
+from tests.manager.service.test_service import Nothing
 from trioraft import ConfigError, GroupConfig, OutcomeUnknownError, command
 from trioraft.client import connect_node
 from trioraft.manager._operations import Operations
@@ -215,6 +215,6 @@ async def test_bad_arguments_are_rejected(virtual_time):
 
 @pytest.mark.parametrize("method", NAMES)
 async def test_the_right_to_read_is_not_enough(method):
-    service = NodeService(Operations(SimpleNamespace(node_id=1, nursery=None), None), {})
+    service = NodeService(Operations(Nothing(), None), {})
     with pytest.raises(trioraft.NotAllowedError, match="no right to operate"):
         await service.call(Caller("here", "reader"), method, [1, 1, 0], None)

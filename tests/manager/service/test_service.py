@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -137,6 +138,7 @@ class Nothing:
     """Stub `NodeParts` for tests that end before any method runs."""
 
     node_id, nursery = 1, None
+    fence = SimpleNamespace(check=lambda: None)
 
 
 async def ask(clients: dict[str, Rights], name: str | None, method: str, *arguments: Any) -> Any:
