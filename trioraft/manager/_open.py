@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, NotRequired, TypedDict, Unpack
 
 import attrs
@@ -25,7 +25,7 @@ from .._tasks import first_error, without_cancelled
 from .._types import DIRECTORY, GroupId, NodeId
 from ..core import GroupConfig, PeerDown, PeerUp
 from ..group import make_tracing
-from ..observe import Announcer, Counters, Instrument
+from ..observe import Announcer, Counters, Instrument, names_in_logs
 from ..sessions import LoopGuard
 from ..storage import MultiRaftStorage
 from ..transport import (
@@ -130,6 +130,7 @@ class NodeRuntime:
         stores = KnownStores(peer_records, providers, given.announcer)
         self.joiner = Joiner(given, join, self._book, stores, self._peers, self._has_leader)
         self._directory = LocalDirectory(given, self._hosting, self._peers)
+        given.announcer.name_of = self._directory.name_of
         self._duplicates = Duplicates(given, self._peers, self._clock)
         self._fence = Fence(given, peer_records, self._book, self._hosting, self._directory)
         due_at_heartbeat = set[GroupId]()
@@ -414,6 +415,7 @@ async def open_manager(
         members, addresses[node_id] = check_join(join, node_id, addresses, server, transport)
         placement = placement and attrs.evolve(placement, directory=())
     body_error: BaseException | None = None
+    until_closed = ExitStack()
     # NB: keep this outside the `try`, so that a storage in use by another node is not closed here.
     record = await storage.open(node_id, cluster_id)
     try:
@@ -443,6 +445,7 @@ async def open_manager(
             runtime = NodeRuntime(
                 given, providers, join=members, admit_by_certificate=admit_by_certificate
             )
+            until_closed.enter_context(names_in_logs(cluster_id, given.announcer.name_of))
             outer.final_snapshots = runtime.final_snapshots
             try:
                 async with trio.open_nursery() as groups:
@@ -466,7 +469,7 @@ async def open_manager(
         if body_error is None or without_cancelled(body_error) is None:
             raise first_error(errors)  # noqa: B904  # keep the error's own cause
     finally:
-        with trio.CancelScope(shield=True):
+        with until_closed, trio.CancelScope(shield=True):
             await storage.aclose()
     if body_error is not None:
         raise body_error

@@ -14,7 +14,8 @@ Invariants:
   same rate limiter.
 
 `_events` defines all of the above, and `Observable`, a value that tasks can wait on. `_escaping`
-escapes control characters in the library's log records.
+escapes control characters in the library's log records. `_naming` replaces the ids of named groups
+by their names, in events, log records and reports.
 
 For current state, see `NodeStatus` in `manager` and `GroupStatus` in `group`. Connection statistics
 are in `transport`.
@@ -48,6 +49,11 @@ from ._events import (
     SnapshotFailed as SnapshotFailed,
     SnapshotSaved as SnapshotSaved,
     level_of as level_of,
+)
+from ._naming import (
+    names_in_logs as names_in_logs,
+    report_with_names as report_with_names,
+    with_names as with_names,
 )
 
 escape_logs()

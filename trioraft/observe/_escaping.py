@@ -1,8 +1,8 @@
-"""Escapes control characters in our log records.
+"""Escapes control characters in our log records, and puts group names into those of nodes.
 
 Records quote text from applications and peers: exception messages, and the names of groups and
 classes. Unescaped, such text could drive an operator's terminal or forge log lines. A filter on
-each of our loggers covers every call site. Records without such characters are left untouched, and
+each of our loggers covers every call site. Records that need no change are left untouched, and
 `exc_info` always keeps the original exception.
 """
 
@@ -16,9 +16,13 @@ from traceback import TracebackException, format_exception
 from typing import Any, Final
 
 from .._errors import printable
+from ._naming import name_in_process, with_names
 
 LOGGERS: Final = ("bridge", "client", "node", "storage", "transport", "web")
 """Our loggers below ``trioraft``. Each needs the filter: filters are not inherited."""
+
+_OF_NODES: Final = frozenset({"trioraft.node", "trioraft.storage", "trioraft.transport"})
+"""The loggers whose records get group names. A client may be using another cluster."""
 
 
 def escape_logs() -> None:
@@ -31,7 +35,8 @@ def _escape(record: logging.LogRecord) -> bool:
     # A broken `__str__` must not raise into the caller. The handler will report the same error.
     with suppress(Exception):
         message = record.getMessage()
-        if (escaped := printable(message)) != message:
+        named = with_names(message, name_in_process) if record.name in _OF_NODES else message
+        if (escaped := printable(named)) != message:
             record.msg, record.args = escaped, ()
         error = record.exc_info[1] if record.exc_info else None
         if error is not None:

@@ -25,10 +25,33 @@ from trio_util import AsyncValue
 from .._errors import explain, repr_of
 from .._types import EntryId, GroupId, Index, NodeId, Term
 from ..core import Role
+from ._naming import NameOf, with_names
+
+
+class GroupEvent:
+    """Base class of the events that have a `group_id`.
+
+    NB: the name is not an attrs field, so that it changes neither how events are constructed,
+    compared and matched, nor the results of `attrs.astuple` and `attrs.asdict`.
+    """
+
+    __slots__ = ("_group_name",)
+
+    @property
+    def group_name(self) -> str | None:
+        """The name of the group, or None if it has none or the node did not know it yet."""
+        return getattr(self, "_group_name", None)
+
+    def _describe(self) -> str:
+        raise NotImplementedError
+
+    def __str__(self) -> str:
+        names = {getattr(self, "group_id", None): self.group_name}
+        return with_names(self._describe(), names.get)
 
 
 @attrs.frozen
-class RoleChanged:
+class RoleChanged(GroupEvent):
     """The role, term or known leader of a local replica changed."""
 
     group_id: GroupId
@@ -36,19 +59,19 @@ class RoleChanged:
     term: Term
     leader: NodeId | None
 
-    def __str__(self) -> str:
+    def _describe(self) -> str:
         leader = "no leader known" if self.leader is None else f"led by node {self.leader}"
         return f"group {self.group_id}: {self.role.value} in term {self.term}, {leader}"
 
 
 @attrs.frozen
-class GroupFailed:
+class GroupFailed(GroupEvent):
     """A group stopped on this node because of an error. Other groups are unaffected."""
 
     group_id: GroupId
     error: BaseException = attrs.field(repr=repr_of)
 
-    def __str__(self) -> str:
+    def _describe(self) -> str:
         return f"group {self.group_id} has stopped on this node: {explain(self.error)}"
 
 
@@ -145,7 +168,7 @@ _MISMATCH_EFFECTS: Final = {
 
 
 @attrs.frozen
-class EventLoopBlocked:
+class EventLoopBlocked(GroupEvent):
     """This process's event loop was blocked long enough to delay node heartbeats.
 
     Emitted at most once a minute for each `code`.
@@ -157,7 +180,7 @@ class EventLoopBlocked:
     group_id: GroupId | None = None
     """The group of that state machine."""
 
-    def __str__(self) -> str:
+    def _describe(self) -> str:
         if self.code is None:
             return (
                 f"the event loop was blocked for {self.seconds:.1f} s: look for a blocking call or"
@@ -172,7 +195,7 @@ class EventLoopBlocked:
 
 
 @attrs.frozen
-class CallsDelayed:
+class CallsDelayed(GroupEvent):
     """Calls to a replicated object or session commands have been pending for three election
     timeouts without any completing. Emitted again when they recover.
     """
@@ -183,7 +206,7 @@ class CallsDelayed:
     reason: str
     """Why the most recent attempt was rejected."""
 
-    def __str__(self) -> str:
+    def _describe(self) -> str:
         if not self.waiting:
             return f"group {self.group_id}: calls are completing again"
         return (
@@ -193,7 +216,7 @@ class CallsDelayed:
 
 
 @attrs.frozen
-class MachineStuck:
+class MachineStuck(GroupEvent):
     """The state machine of a local leader is hung, so leadership is being transferred to a node
     whose state machine is further ahead. See `GroupStatus.delay`.
     """
@@ -203,7 +226,7 @@ class MachineStuck:
     """How long the state machine has had pending work without making progress."""
     successor: NodeId
 
-    def __str__(self) -> str:
+    def _describe(self) -> str:
         return (
             f"group {self.group_id}: the state machine on this node has been hung for"
             f" {self.seconds:.1f} s; transferring leadership to node {self.successor}, whose state"
@@ -212,7 +235,7 @@ class MachineStuck:
 
 
 @attrs.frozen
-class SnapshotSaved:
+class SnapshotSaved(GroupEvent):
     """A snapshot, taken locally or received from the leader, was saved to this node's disk."""
 
     group_id: GroupId
@@ -221,7 +244,7 @@ class SnapshotSaved:
     """The file size in bytes."""
     received: bool
 
-    def __str__(self) -> str:
+    def _describe(self) -> str:
         return (
             f"group {self.group_id}: snapshot at {self.at}"
             f" {'received' if self.received else 'taken'}, {self.size} bytes"
@@ -229,7 +252,7 @@ class SnapshotSaved:
 
 
 @attrs.frozen
-class SnapshotFailed:
+class SnapshotFailed(GroupEvent):
     """Taking, sending or receiving a snapshot failed.
 
     The node retries later and does not compact the log in the meantime.
@@ -240,12 +263,12 @@ class SnapshotFailed:
     """The operation: ``taking``, ``sending to node 3`` or ``receiving from node 1``."""
     error: BaseException = attrs.field(repr=repr_of)
 
-    def __str__(self) -> str:
+    def _describe(self) -> str:
         return f"group {self.group_id}: {self.what} a snapshot failed: {explain(self.error)}"
 
 
 @attrs.frozen
-class ReplicaDiffers:
+class ReplicaDiffers(GroupEvent):
     """A replica's state diverged from the state that a majority agrees on.
 
     Emitted on the leader's node and on the diverged replica's node.
@@ -263,7 +286,7 @@ class ReplicaDiffers:
     differed: Index
     """The index at which the divergence was detected. It arose in ``(agreed, differed]``."""
 
-    def __str__(self) -> str:
+    def _describe(self) -> str:
         return (
             f"group {self.group_id}: the replica on node {self.node_id} diverged from the majority"
             f" in {_listed(self.attributes)}, between indexes {self.agreed + 1} and"
@@ -272,14 +295,14 @@ class ReplicaDiffers:
 
 
 @attrs.frozen
-class ReplicaHealed:
+class ReplicaHealed(GroupEvent):
     """A diverged local replica was repaired with a snapshot of the majority's state."""
 
     group_id: GroupId
     at: EntryId
     """The last entry included in that snapshot."""
 
-    def __str__(self) -> str:
+    def _describe(self) -> str:
         return (
             f"group {self.group_id}: this replica was repaired with the majority's state at"
             f" {self.at} and is serving again"
@@ -287,7 +310,7 @@ class ReplicaHealed:
 
 
 @attrs.frozen
-class ReplicaMismatch:
+class ReplicaMismatch(GroupEvent):
     """A local replica and a peer's replica are incompatible and ignore each other's messages.
 
     Either the group was bootstrapped twice with different members, it was re-created on one of the
@@ -300,12 +323,12 @@ class ReplicaMismatch:
     text: str
     """A description of the mismatch and how to fix it."""
 
-    def __str__(self) -> str:
+    def _describe(self) -> str:
         return f"group {self.group_id}: {self.text}"
 
 
 @attrs.frozen
-class ReplicasDisagree:
+class ReplicasDisagree(GroupEvent):
     """Replicas diverged and no majority agrees, so the state machine is not deterministic.
 
     No replica is stopped.
@@ -319,7 +342,7 @@ class ReplicasDisagree:
     differed: Index
     """The index at which the divergence was detected."""
 
-    def __str__(self) -> str:
+    def _describe(self) -> str:
         return (
             f"group {self.group_id}: the state machine is not deterministic: replicas diverged in"
             f" {_listed(self.attributes)}, between indexes {self.agreed + 1} and {self.differed},"
@@ -328,7 +351,7 @@ class ReplicasDisagree:
 
 
 @attrs.frozen
-class DigestFailed:
+class DigestFailed(GroupEvent):
     """Computing a local replica's state digest failed, so it cannot be checked for divergence.
 
     Emitted at most once a minute.
@@ -337,7 +360,7 @@ class DigestFailed:
     group_id: GroupId
     error: BaseException = attrs.field(repr=repr_of)
 
-    def __str__(self) -> str:
+    def _describe(self) -> str:
         text = (
             f"group {self.group_id}: computing the state digest failed, so this replica is not"
             " checked for divergence"
@@ -552,6 +575,8 @@ class Announcer:
     ) -> None:
         """Create an announcer. `clock` returns seconds and must be thread-safe."""
         self.counters = counters
+        self.name_of: NameOf = lambda group_id: None
+        """Returns a named group's name. The node sets it, and it must be thread-safe."""
         self._instruments = list(instruments)
         self._others = Repeats(clock)
         # NB: one limiter per class, so that a burst from thousands of groups cannot suppress events
@@ -564,6 +589,7 @@ class Announcer:
 
     def announce(self, event: Event) -> None:
         """Log an event and call all instruments."""
+        self._add_name(event)
         # NB: check the level of the class, not of this event. `Repeats` must see the latest state
         # even if that record is filtered out. Role changes are usually skipped here.
         if _log.isEnabledFor(_LEVELS.get(type(event), logging.INFO)):
@@ -572,9 +598,14 @@ class Announcer:
 
     def announce_rarely(self, event: Event) -> None:
         """Announce an event, at most once a minute for each class and subject."""
+        self._add_name(event)
         # NB: `log_latest` does not replay these, because instruments would miss the replay.
         if self._log(event, self._others):
             self._notify(event)
+
+    def _add_name(self, event: Event) -> None:
+        if isinstance(event, GroupEvent) and event.group_id is not None:
+            object.__setattr__(event, "_group_name", self.name_of(event.group_id))
 
     def _log(self, event: Event, repeats: Repeats) -> bool:
         return repeats.log(
@@ -588,6 +619,7 @@ class Announcer:
                 "trioraft_event": event,
                 "trioraft_kind": type(event).__name__,
                 "trioraft_group": getattr(event, "group_id", None),
+                "trioraft_group_name": getattr(event, "group_name", None),
             },
             exc_info=event.error if isinstance(event, GroupFailed) else None,
         )

@@ -26,6 +26,7 @@ class JsonFormatter(logging.Formatter):
             "message": record.getMessage(),
             "event": getattr(record, "trioraft_kind", None),
             "group": getattr(record, "trioraft_group", None),
+            "group_name": getattr(record, "trioraft_group_name", None),
         }
         if record.exc_info:
             fields["exception"] = record.exc_text or self.formatException(record.exc_info)
