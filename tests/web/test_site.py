@@ -177,7 +177,7 @@ async def test_a_node_with_only_single_voter_groups_is_ready_without_peers(
             "Node 2 is unreachable",
             "Node 3 is unreachable",
         )
-        assert second["text"].endswith("If it is permanently gone, run: trioraft forget-node 2.")
+        assert second["text"].endswith("If it is permanently gone, run `trioraft forget-node 2`.")
 
 
 async def test_a_failing_health_monitor_does_not_stop_the_node(

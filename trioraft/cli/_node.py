@@ -33,7 +33,7 @@ from .._errors import (
     printable,
 )
 from .._tasks import beside
-from .._types import GroupId, NodeId
+from .._types import DIRECTORY, GroupId, NodeId
 from ..client import Connection
 from ..transport import check_distinct
 from ._client import bounded
@@ -52,7 +52,7 @@ from ._output import (
     size,
     table,
 )
-from ._pending import pending_lines, pending_status_lines
+from ._pending import label, pending_lines, pending_status_lines
 
 _PROGRESS_INTERVAL: Final = 1.0
 """Seconds between progress checks during a slow operation."""
@@ -164,8 +164,8 @@ def status_lines(report: Report) -> Iterator[str]:
     yield f"disk       {disk['state']}, {disk['syncs']:,} syncs by {disk['sync_method']}"
     if latency["samples"]:
         stages = ", ".join(
-            f"{label} {duration(latency[key]['median'])}"
-            for key, label in (("disk", "disk"), ("majority", "majority"), ("machine", "apply"))
+            f"{stage} {duration(latency[key]['median'])}"
+            for key, stage in (("disk", "disk"), ("majority", "majority"), ("machine", "apply"))
         )
         yield f"latency    {stages}"
     if chain := report.get("certificates"):
@@ -178,7 +178,7 @@ def status_lines(report: Report) -> Iterator[str]:
     for move in report["snapshots"]:
         direction = "to" if move["is_sent"] else "from"
         done = f"{size(move['done'])} of {size(move['size'])}"
-        yield f"snapshot   of group {move['group']} {direction} node {move['node']}: {done}"
+        yield f"snapshot   of {_group(move)} {direction} node {move['node']}: {done}"
 
 
 def _software_lines(nodes: Sequence[Report]) -> Iterator[str]:
@@ -299,6 +299,13 @@ def ranking_lines(rankings: Report) -> Iterator[str]:
         yield from table(("busiest", "writes per second"), rates, indent="")
 
 
+def _group(row: Report) -> str:
+    """Return how a sentence refers to the group of a report."""
+    if row["group"] == DIRECTORY:
+        return "the group directory"
+    return label(row["group"], row.get("name"))
+
+
 def _label(row: Report) -> str:
     return str(row["name"] or f"group {row['group']}")
 
@@ -334,7 +341,7 @@ def group_lines(rows: Sequence[Report]) -> Iterator[str]:
         if trouble is not None and trouble["kind"] not in explained:
             explained.add(trouble["kind"])
             yield ""
-            yield f"group {row['group']}: {trouble['text']}"
+            yield f"{_group(row)}: {trouble['text']}"
 
 
 def _node(node_id: NodeId | None) -> str:
@@ -371,7 +378,7 @@ def member_lines(report: Report, node_id: NodeId) -> Iterator[str]:
     """
     leader = report["leader"]
     who = f"node {leader} leads in term {report['term']}" if leader else "it has no leader"
-    yield f"group {report['group']}: {who}"
+    yield f"{_group(report)}: {who}"
     if report["trouble"] is not None:
         yield report["trouble"]["text"]
     if "members" not in report:
@@ -437,8 +444,8 @@ def explain_text(report: Report) -> str:
     if report["trouble"] is not None:
         return str(report["trouble"]["text"])
     if report["role"] is None:
-        return f"group {report['group']} is not open on this node yet: ask another node"
-    return f"group {report['group']} is healthy"
+        return f"{_group(report)} is not open on this node yet: ask another node"
+    return f"{_group(report)} is healthy"
 
 
 async def transfer(options: Namespace) -> int:
@@ -454,7 +461,7 @@ async def transfer(options: Namespace) -> int:
 def transfer_text(report: Report) -> str:
     """Describe what a leadership transfer is waiting for."""
     if report["leader"] is None:
-        return f"group {report['group']} is electing a leader"
+        return f"{_group(report)} is electing a leader"
     return f"node {report['leader']} is waiting for its successor to catch up"
 
 
@@ -487,7 +494,7 @@ def change_text(report: Report, voters: Sequence[NodeId]) -> str:
         if member["node"] in voters and not member["votes"]:
             behind = _behind(report["last_index"], member["match_index"])
             return f"node {member['node']} is catching up before it becomes a voter: {behind}"
-    return f"group {report['group']}: the change is in progress"
+    return f"{_group(report)}: the change is in progress"
 
 
 async def _report_progress(

@@ -81,6 +81,7 @@ class RecordedEvent:
     text: str
     group: GroupId | None
     node: NodeId | None
+    group_name: str | None = None
 
 
 @attrs.define
@@ -148,6 +149,7 @@ class EventHistory:
                 f"{event} ({more} more like it)" if more else str(event),
                 getattr(event, "group_id", None),
                 getattr(event, "node_id", None),
+                getattr(event, "group_name", None),
             )
         )
         self.changed()

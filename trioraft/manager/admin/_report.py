@@ -27,6 +27,7 @@ from ..._errors import GroupNotFoundError, explain, name_nodes
 from ..._types import GroupId, NodeId
 from ...client import PLACED_IDS
 from ...group import Driver, Trouble, pending_of
+from ...observe import report_with_names
 from ...replicated import Replicated
 from .._certificates import warning_period
 from .._parts import NodeParts
@@ -71,7 +72,7 @@ def node_report(parts: NodeParts) -> Report:
     lost = {each: group for each, group in parts.census.lost.items() if group.is_certain}
     exposed = parts.census.exposures.find()
     identity, age = parts.identity, storage.sync_age()
-    return {
+    report = {
         "version": REPORT_VERSION,
         "time": time.time(),
         "node": {
@@ -128,6 +129,7 @@ def node_report(parts: NodeParts) -> Report:
         "snapshots": [
             {
                 "group": move.group_id,
+                "name": parts.directory.name_of(move.group_id),
                 "node": move.peer,
                 "is_sent": move.is_sent,
                 "done": move.done,
@@ -138,6 +140,13 @@ def node_report(parts: NodeParts) -> Report:
         "counters": attrs.asdict(parts.node.counters),
         "last_event": monitor.event_history.last,
     }
+    return _with_names(parts, report)
+
+
+def _with_names(parts: NodeParts, report: Report) -> Report:
+    """Replace the ids of named groups in a report's messages."""
+    named: Report = report_with_names(report, parts.directory.name_of)
+    return named
 
 
 async def group_rankings(parts: NodeParts) -> Report:
@@ -194,7 +203,7 @@ def group_report(parts: NodeParts, group_id: GroupId) -> Report:
     versions = parts.node.versions.announced(group)
     watch = pending_of(group)
     return row | {
-        "pending": None if watch is None else report_pending(watch),
+        "pending": None if watch is None else _with_names(parts, report_pending(watch)),
         "incarnation": status.incarnation,
         "feature_level": status.feature_level,
         "version_in_use": group.machine.version_in_use
@@ -251,7 +260,7 @@ def _row(parts: NodeParts, group_id: GroupId) -> Report:
         if has_exchange(group.machine):
             row["has_exchange"] = True
     row["trouble"] = _trouble(parts, group_id, group)
-    return row
+    return _with_names(parts, row)
 
 
 def _trouble(parts: NodeParts, group_id: GroupId, group: Driver | None) -> Report | None:
@@ -475,9 +484,9 @@ def _describe_unreachable(parts: NodeParts, node_id: NodeId, peer: PeerStatus) -
     named_groups = _placement(parts, node_id)["named_groups"]
     if not named_groups and not parts.hosting.has_group_with(node_id):
         text = (
-            "no group on this node needs it. If it is permanently gone, run: trioraft forget-node"
+            "no group on this node needs it. If it is permanently gone, run `trioraft forget-node"
         )
-        return title, f"{text} {node_id}"
+        return title, f"{text} {node_id}`"
     if (refusal := parts.node.why_refused([node_id])) is not None:
         return title, refusal
     if math.isinf(peer.silence):

@@ -19,6 +19,7 @@ import trio
 
 from ..._errors import ConfigError, name_nodes, repr_of
 from ..._types import GroupId, Index, NodeId
+from ...observe import with_names
 from .._parts import NodeParts
 from ._survey import PAGE_SIZE, Group, State, Survey, survey
 
@@ -63,6 +64,7 @@ async def ok_to_stop(parts: NodeParts, node_id: NodeId) -> dict[str, Any]:
         found = await survey(parts, opened=[*closed][:_OPENED_MAX])
         findings = await _examine(parts, found, node_id, findings.marks)
     answer, text = _conclude(found, node_id, findings)
+    text = with_names(text, parts.directory.name_of)
     counts = {key: findings.counts[key] for key in _LISTS}
     return {"node": node_id, "answer": answer, "text": text, "counts": counts, **findings.lists}
 
