@@ -39,6 +39,7 @@ leader's node. The router there submits it with a `RemoteToken`, which sends the
 - Public API: `_open` (startup and shutdown), `_manager`, `_manager_base`, `_config`, `_reporting`.
 - Below it: `_parts` holds `NodeParts`, through which the subpackages reach the node; none of them
   imports the manager. `_operations` has what spans several parts, for the manager and the service.
+  `_listing` searches groups by name.
 - Groups: `_replicas` (adding and removing), `_hosting` (running), `_resumption` (opening after a
   restart), `_draining` (before a deletion), `_balance` (bulk leadership transfers),
   `_final_snapshots` (at a clean stop), `_lease_promise`, `_versions` (application code versions).
@@ -66,12 +67,15 @@ from ._open import open_manager as open_manager, serve_manager as serve_manager
 from ._peers import PeerStatus as PeerStatus
 from ._reporting import (
     event_history_of as event_history_of,
+    event_report as event_report,
     group_report as group_report,
     group_rows as group_rows,
     node_report as node_report,
     ok_to_stop as ok_to_stop,
+    search_groups as search_groups,
     why_not_live as why_not_live,
     why_not_ready as why_not_ready,
+    with_names_of as with_names_of,
 )
 from .admin._monitor import RecordedEvent as RecordedEvent
 from .admin._report import ROWS_MAX as ROWS_MAX

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import attrs
+
 from .._types import GroupId, NodeId
+from ..observe import with_names
+from . import _listing
 from ._manager import MultiRaftManager
 from ._manager_base import parts_of
 from .admin import _report, _stopping
-from .admin._monitor import EventHistory
+from .admin._monitor import EventHistory, RecordedEvent
 from .admin._report import ROWS_MAX, Report
 
 
@@ -25,6 +29,24 @@ def group_rows(
 def group_report(manager: MultiRaftManager, group_id: GroupId) -> Report:
     """Describe a node's replica of a group; see `_report.group_report`."""
     return _report.group_report(parts_of(manager), group_id)
+
+
+async def search_groups(manager: MultiRaftManager, search: str, start: int, count: int) -> Report:
+    """List groups by name; see `_listing.search_groups`."""
+    return await _listing.search_groups(parts_of(manager), search, start, count)
+
+
+def event_report(manager: MultiRaftManager, event: RecordedEvent) -> Report:
+    """Return an event as JSON. One from before the directory was loaded gets its name now."""
+    name = event.group_name
+    if name is None and event.group is not None:
+        name = parts_of(manager).directory.name_of(event.group)
+    return attrs.asdict(event) | {"text": with_names_of(manager, event.text), "group_name": name}
+
+
+def with_names_of(manager: MultiRaftManager, text: str) -> str:
+    """Replace the ids of named groups in a message."""
+    return with_names(text, parts_of(manager).directory.name_of)
 
 
 def event_history_of(manager: MultiRaftManager) -> EventHistory:

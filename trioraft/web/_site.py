@@ -7,12 +7,13 @@
 ``/status``            the node's report (`node_report`)
 ``/groups``            its groups, paginated: ``?after=7&count=100``, ``?troubled=1``
 ``/groups/7``          details of one local replica
+``/names``             all groups by name, paginated: ``?search=text&start=100&count=100``
 ``/ok-to-stop/3``      200, or 503 if a group may lose its majority without node 3 (default: this)
 ``/metrics``           Prometheus metrics
 ``/events``            server-sent events; ``?status=1`` adds the report once a second
 =====================  =============================================================================
 
-All routes except ``/events`` and ``/ok-to-stop`` respond synchronously.
+All routes except ``/events``, ``/names`` and ``/ok-to-stop`` respond synchronously.
 
 In file order: requests and responses, the `Site` that routes them, event streams, and metrics.
 """
@@ -42,12 +43,15 @@ from ..manager import (
     MultiRaftManager,
     RecordedEvent,
     event_history_of,
+    event_report,
     group_report,
     group_rows,
     node_report,
     ok_to_stop,
+    search_groups,
     why_not_live,
     why_not_ready,
+    with_names_of,
 )
 
 if TYPE_CHECKING:
@@ -172,6 +176,7 @@ class Site:
             for path, (name, kind) in _FILES.items()
         }
         self.streams = 0
+        self._searching = trio.Lock()  # concurrent searches would lengthen each scheduler round
         self._report: dict[str, Any] = {}
         self._report_json = b""
         self._reported_at = -math.inf
@@ -181,9 +186,10 @@ class Site:
         """Authenticate and route a request."""
         if request.method not in ("GET", "HEAD"):
             return _text(405, "only GET and HEAD are allowed", ("allow", "GET, HEAD"))
+        is_allowed = self._is_allowed(request.headers.get("authorization", ""))
         if request.path.startswith("/health/"):
-            return self._health(request.path)
-        if not self._is_allowed(request.headers.get("authorization", "")):
+            return self._health(request.path, may_see_names=is_allowed)
+        if not is_allowed:
             # This makes a browser prompt for credentials and send them with each request.
             challenge = ("www-authenticate", 'Basic realm="trioraft", charset="UTF-8"')
             return _text(401, "the token is missing or wrong", challenge)
@@ -192,6 +198,7 @@ class Site:
         routes: dict[str, Callable[[Request], Response]] = {
             "/status": self._status,
             "/groups": self._groups,
+            "/names": self._names,
             "/metrics": self._metrics,
             "/events": self._events,
         }
@@ -221,13 +228,15 @@ class Site:
 
     # --- routes -----------------------------------------------------------------------------------
 
-    def _health(self, path: str) -> Response:
+    def _health(self, path: str, *, may_see_names: bool) -> Response:
         # NB: any response at all proves that the event loop is running.
         checks = {"/health/live": why_not_live, "/health/ready": why_not_ready}
         if path not in checks:
             return _text(404, "not found: use /health/live or /health/ready")
         reason = checks[path](self.manager)
-        return _text(200, "yes") if reason is None else _text(503, reason)
+        if reason is None:
+            return _text(200, "yes")
+        return _text(503, with_names_of(self.manager, reason) if may_see_names else reason)
 
     def next_report_at(self, last: float, version: int) -> float:
         """Return when the next report is due, given the time and event-history version of the last
@@ -272,6 +281,22 @@ class Site:
         is_troubled = query.get("troubled") == "1"
         return _json(group_rows(self.manager, troubled=is_troubled, after=after, count=count))
 
+    def _names(self, request: Request) -> Response:
+        query = _parse(request.query)
+        start = _parse_int(query.get("start", "0"))
+        count = _parse_int(query.get("count", str(ROWS_MAX)))
+        if start is None or count is None or not 1 <= count <= ROWS_MAX:
+            return _text(400, f"start must be 0 or more, and count a number from 1 to {ROWS_MAX}")
+
+        async def search() -> Response:
+            async with self._searching:
+                found = await search_groups(self.manager, query.get("search", ""), start, count)
+            # JavaScript cannot represent all ids of numbered groups as numbers.
+            rows = [row | {"id": str(row["group"])} for row in found["groups"]]
+            return _json(found | {"groups": rows})
+
+        return Response(503, deferred=search)
+
     def _group(self, text: str) -> Response:
         group_id = _parse_int(text)
         if group_id is None:
@@ -279,7 +304,7 @@ class Site:
         try:
             return _json(group_report(self.manager, group_id))
         except GroupNotFoundError as error:
-            return _text(404, str(error))
+            return _text(404, with_names_of(self.manager, str(error)))
 
     async def _ok_to_stop(self, text: str) -> Response:
         await trio.lowlevel.checkpoint()
@@ -378,7 +403,7 @@ class EventStream:
                 await self._event_history.wait(version)
 
     def _encode(self, event: RecordedEvent) -> bytes:
-        data = json.dumps(attrs.asdict(event), separators=(",", ":"))
+        data = json.dumps(event_report(self._site.manager, event), separators=(",", ":"))
         return f"id: {self._incarnation}-{event.number}\ndata: {data}\n\n".encode()
 
 

@@ -4,6 +4,10 @@
 const SILENCE_MS = 3000; // the report comes once a second
 const CHART_POINTS = 120;
 const EVENTS_SHOWN = 10;
+const GROUPS_SHOWN = 10;
+const LIST_INTERVAL_MS = 3000;
+const TYPING_MS = 150;
+const DIRECTORY = 10 ** 12;
 const BEHIND_SHOWN = 100; // entries; a smaller lag is normal for entries in flight
 
 const get = (id) => document.getElementById(id);
@@ -12,6 +16,38 @@ const get = (id) => document.getElementById(id);
 function setText(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
+
+// A message quotes a group's name as a Python literal, in which a backtick does not start code.
+const LITERAL_OR_CODE = /(?<![\p{L}\p{N}_])(?:'(?:[^'\\]|\\.){0,400}'|"(?:[^"\\]|\\.){0,400}")|`([^`]+)`/gsu;
+const shownMessages = new WeakMap();
+
+/** Like `setText`, but show what a message has between backticks as code. */
+function setMessage(element, text) {
+  if (shownMessages.get(element) === text) return;
+  shownMessages.set(element, text);
+  const parts = [];
+  let end = 0;
+  for (const found of text.matchAll(LITERAL_OR_CODE)) {
+    if (found[1] === undefined) continue;
+    parts.push(text.slice(end, found.index), make("code", {}, found[1]));
+    end = found.index + found[0].length;
+  }
+  element.replaceChildren(...parts, text.slice(end));
+}
+
+/** Quote a name as the node's messages do. */
+function quote(name) {
+  const mark = name.includes("'") && !name.includes('"') ? '"' : "'";
+  return mark + name.replaceAll("\\", "\\\\").replaceAll(mark, `\\${mark}`) + mark;
+}
+
+/** Return how a sentence refers to a group. */
+function nameGroup(group, name) {
+  if (group === DIRECTORY) return "the group directory";
+  return `group ${name == null ? group : quote(name)}`;
+}
+
+const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 
 function make(tag, attributes = {}, ...children) {
   const element = document.createElement(tag);
@@ -33,12 +69,12 @@ function showRows(list, items, keyOf, update, tag = "li") {
   if (!isSame) list.replaceChildren(...wanted);
 }
 
-/** Create a row's spans on the first call. Later calls only update their text. */
+/** Create a row's spans on the first call. Later calls only update them. `text` is a message. */
 function fill(row, parts) {
   if (!row.children.length) {
     row.append(...Object.keys(parts).map((name) => make("span", { class: name })));
   }
-  Object.values(parts).forEach((text, i) => setText(row.children[i], text));
+  Object.entries(parts).forEach(([name, text], i) => (name === "text" ? setMessage : setText)(row.children[i], text));
 }
 
 const number = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
@@ -47,7 +83,7 @@ const count = (value, what) => `${number.format(value)} ${what}${value === 1 ? "
 /** Capitalize and punctuate an error or event message. */
 function sentence(text) {
   const trimmed = text.trim();
-  return trimmed.charAt(0).toUpperCase() + trimmed.slice(1) + (/[.?)]$/.test(trimmed) ? "" : ".");
+  return capitalize(trimmed) + (/[.?)]$/.test(trimmed) ? "" : ".");
 }
 
 function duration(seconds) {
@@ -95,7 +131,7 @@ function showReport(report) {
 function showHeadline(title, text, severity) {
   get("headline").dataset.severity = severity;
   setText(get("title"), title);
-  setText(get("text"), text);
+  setMessage(get("text"), text);
   const mark = { well: "✓", warning: "▲", failure: "■" }[severity] ?? "";
   document.title = `${mark} ${title} – trioraft`;
 }
@@ -139,14 +175,15 @@ function showGroups({ groups, troubled, without_majority: lost }) {
   showRows(get("group-rows"), [...causes.values()], ([first]) => `${first.group} ${first.trouble.kind}`, (row, rows) => {
     const [{ trouble }] = rows;
     row.dataset.severity = trouble.answers ? "warning" : "failure";
-    fill(row, { name: `${nameGroups(rows.map(({ group, name }) => name ?? group))}.`, text: ` ${sentence(trouble.text)}` });
+    fill(row, { name: `${nameGroups(rows)}.`, text: ` ${sentence(trouble.text)}` });
   });
 }
 
-function nameGroups(ids) {
-  if (ids.length === 1) return `Group ${ids[0]}`;
-  const others = ids.length > 4 ? ` and ${ids.length - 3} others` : "";
-  return `Groups ${ids.slice(0, others ? 3 : 4).join(", ")}${others}`;
+function nameGroups(rows) {
+  if (rows.length === 1) return capitalize(nameGroup(rows[0].group, rows[0].name));
+  const others = rows.length > 4 ? ` and ${rows.length - 3} others` : "";
+  const names = rows.slice(0, others ? 3 : 4).map(({ group, name }) => (name == null ? group : quote(name)));
+  return `Groups ${names.join(", ")}${others}`;
 }
 
 function showPending({ timers, messages, locked, failed, dead_letters: letters, groups }) {
@@ -157,21 +194,21 @@ function showPending({ timers, messages, locked, failed, dead_letters: letters, 
   showRows(get("pending-rows"), groups, ({ group }) => group, (row, each) => {
     const isStuck = each.lock?.is_stuck || each.channels.some((channel) => channel.is_stuck || channel.is_stopped);
     row.dataset.severity = isStuck || each.dead_letters ? "warning" : "info";
-    fill(row, { name: `Group ${each.name ?? each.group}.`, text: describePending(each) });
+    fill(row, { name: `${nameGroups([each])}.`, text: describePending(each) });
   });
 }
 
 /** Return a sentence, with a space before it, for each thing that a group waits for. */
 function describePending({ timers, overdue, channels, lock, failed, failures, dead_letters: letters, dropped, unavailable }) {
   const parts = [];
-  if (lock) parts.push(`locked for ${duration(lock.age)} by transaction ${lock.transaction}, which waits for the ${lock.waits_for} of group ${lock.name ?? lock.group}${lock.error ? `: ${lock.error}` : ""}`);
+  if (lock) parts.push(`locked for ${duration(lock.age)} by transaction ${lock.transaction}, which waits for the ${lock.waits_for} of ${nameGroup(lock.group, lock.name)}${lock.error ? `: ${lock.error}` : ""}`);
   for (const channel of channels) {
     const what = count(channel.messages, channel.is_internal ? "internal message" : "message");
     const state = channel.is_stopped ? ", stopped" : "";
-    parts.push(`${what} to group ${channel.name ?? channel.target}, the oldest for ${duration(channel.age)}${state}${channel.error ? `: ${channel.error}` : ""}`);
+    parts.push(`${what} to ${nameGroup(channel.target, channel.name)}, the oldest for ${duration(channel.age)}${state}${channel.error ? `: ${channel.error}` : ""}`);
   }
   for (const { group, name, age } of unavailable) {
-    parts.push(`group ${name ?? group} has been unavailable for ${duration(age)}, so transactions with it are aborted`);
+    parts.push(`${nameGroup(group, name)} has been unavailable for ${duration(age)}, so transactions with it are aborted`);
   }
   if (letters) parts.push(count(letters, "dead letter"));
   if (dropped) parts.push(`${count(dropped, "dead letter")} dropped at the limit`);
@@ -227,7 +264,7 @@ function showDisk({ disk, snapshots }) {
   showRows(get("snapshots"), snapshots, (move) => `${move.group} ${move.node} ${move.is_sent}`, (row, move) => {
     row.dataset.severity = "info";
     const direction = move.is_sent ? "to" : "from";
-    fill(row, { name: `Group ${move.group}`, text: `, ${direction} node ${move.node}: ${size(move.done)} of ${size(move.size)}` });
+    fill(row, { name: nameGroups([move]), text: `, ${direction} node ${move.node}: ${size(move.done)} of ${size(move.size)}` });
   });
 }
 
@@ -258,32 +295,117 @@ function showEvents() {
   showRows(get("event-rows"), events, (event) => event.id, (row, event) => {
     row.dataset.severity = { warning: "warning", error: "failure" }[event.level] ?? "info";
     if (!row.children.length) row.append(make("span"), make("time"));
-    setText(row.firstChild, sentence(event.text + (event.more ? ` (and ${event.more} more)` : "")));
+    setMessage(row.firstChild, sentence(event.text + (event.more ? ` (and ${event.more} more)` : "")));
     row.lastChild.dateTime = new Date(event.time * 1000).toISOString();
     const ago = Date.now() / 1000 - event.time;
     setText(row.lastChild, ago < 2 ? "now" : `${duration(ago)} ago`);
   });
 }
 
-// --- group lookup --------------------------------------------------------------------------------
+// --- the list of groups --------------------------------------------------------------------------
+
+let listStart = 0;
+let listRequest = null;
+let listTimer = 0;
+
+/** Fetch and show the current page of the list, and return its rows. A later call cancels this one. */
+async function loadList() {
+  clearTimeout(listTimer);
+  listRequest?.abort();
+  const request = (listRequest = new AbortController());
+  const search = get("group").value;
+  const query = new URLSearchParams({ search, start: listStart, count: GROUPS_SHOWN });
+  let page = null;
+  try {
+    page = await (await fetch(`names?${query}`, { signal: request.signal })).json();
+  } catch {
+    // The stream reports a lost connection.
+  }
+  if (request !== listRequest) return null;
+  if (page && listStart && !page.groups.length) {
+    listStart = 0; // groups were deleted
+    return loadList();
+  }
+  listTimer = setTimeout(refreshList, LIST_INTERVAL_MS);
+  if (page) showList(page, search);
+  return page?.groups ?? null;
+}
+
+function refreshList() {
+  if (document.hidden) listTimer = setTimeout(refreshList, LIST_INTERVAL_MS);
+  else loadList();
+}
+
+function showList({ total, matching, groups }, search) {
+  const range = `${number.format(listStart + 1)} to ${number.format(listStart + groups.length)} of `;
+  const found = `${matching > groups.length ? range : ""}${count(matching, search ? "result" : "group")}`;
+  setText(get("all-text"), search ? `${found} among ${count(total, "group")}.` : `${found}.`);
+  get("previous").hidden = get("next").hidden = matching <= GROUPS_SHOWN;
+  get("previous").disabled = !listStart;
+  get("next").disabled = listStart + groups.length >= matching;
+  showRows(get("all-rows"), groups, ({ id }) => id, (row, each) => {
+    if (!row.children.length) row.append(make("button", { class: "name" }), make("span", { class: "quiet" }));
+    const { trouble, leader, replica, nodes } = each;
+    row.dataset.severity = trouble ? (trouble.answers ? "warning" : "failure") : leader === null ? "info" : "well";
+    row.firstChild.onclick = () => explain(each);
+    setText(row.firstChild, each.name ?? `Group ${each.id}`);
+    const idle = { open: "no leader", closed: "closed here" }[replica] ?? "no replica here";
+    const state = trouble ? trouble.kind.replaceAll("-", " ") : leader === null ? idle : `led by node ${leader}`;
+    const place = nodes.length ? `on ${nameNodes(nodes)}` : null;
+    setText(row.lastChild, [each.class_name, place, state].filter(Boolean).join(" · "));
+  });
+}
+
+const nameNodes = (nodes) => `node${nodes.length === 1 ? "" : "s"} ${nodes.join(", ")}`;
+
+function turnPage(by) {
+  listStart = Math.max(0, listStart + by);
+  loadList();
+}
+
+get("previous").addEventListener("click", () => turnPage(-GROUPS_SHOWN));
+get("next").addEventListener("click", () => turnPage(GROUPS_SHOWN));
+
+get("group").addEventListener("input", () => {
+  listStart = 0;
+  setMessage(get("found"), "");
+  clearTimeout(listTimer);
+  listRequest?.abort();
+  listRequest = null;
+  listTimer = setTimeout(loadList, TYPING_MS);
+});
 
 get("find").addEventListener("submit", async (submitted) => {
   submitted.preventDefault();
-  const found = get("found");
-  try {
-    const response = await fetch(`groups/${get("group").value}`);
-    setText(found, response.ok ? describeGroup(await response.json()) : sentence(await response.text()));
-  } catch {
-    setText(found, "The node is not responding.");
-  }
+  listStart = 0;
+  const rows = await loadList();
+  if (rows?.length) await explain(rows[0]);
+  else if (rows) setMessage(get("found"), "No group matches.");
 });
 
-function describeGroup({ group, role, leader, voters, trouble, pending }) {
-  const waits = pending ? describePending(pending) : "";
-  if (trouble) return `Group ${group}: ${sentence(trouble.text)}${waits}`;
-  if (!role) return `Group ${group} is on this node's disk and will be opened on demand.`;
-  const led = leader === null ? "" : ` Node ${leader} leads.`;
-  return `Group ${group} is healthy.${led} Its voters are nodes ${voters.join(", ")}.${waits}`;
+/** Describe the group in a row of the list. */
+async function explain(row) {
+  let text = describeGroup(row, null);
+  try {
+    if (row.replica) {
+      const response = await fetch(`groups/${row.id}`);
+      text = response.ok ? describeGroup(row, await response.json()) : sentence(await response.text());
+    }
+  } catch {
+    text = "The node is not responding.";
+  }
+  setMessage(get("found"), text);
+}
+
+function describeGroup(row, report) {
+  const who = capitalize(nameGroup(row.name === null ? row.id : row.group, row.name));
+  const waits = report?.pending ? describePending(report.pending) : "";
+  const trouble = report && row.trouble?.kind !== "no-majority" ? report.trouble : row.trouble;
+  if (trouble) return `${who}: ${sentence(trouble.text)}${waits}`;
+  if (!report) return `${who} has no replica on this node. It is assigned to ${nameNodes(row.nodes)}.`;
+  if (!report.role) return `${who} is on this node's disk and will be opened on demand.`;
+  const led = report.leader === null ? "" : ` Node ${report.leader} leads.`;
+  return `${who} is healthy.${led} Its voters are ${nameNodes(report.voters)}.${waits}`;
 }
 
 // --- the stream ----------------------------------------------------------------------------------
@@ -330,3 +452,4 @@ setInterval(() => {
 }, 1000);
 
 connect();
+loadList();
