@@ -112,6 +112,8 @@ async def test_a_quota_is_set_shown_and_removed(tmp_path):
             assert (await cli(tmp_path, "quota", name, "1kB", "--json")).document["limit"] == 1000
             with pytest.raises(trioraft.QuotaExceededError):
                 await store.put("key", bytes(2000))
+            for words in (("put", "--group", name), ("call", name, "put")):
+                assert "`trioraft quota" in (await cli(tmp_path, *words, "key", "x" * 2000)).err
             assert "has no quota" in (await cli(tmp_path, "quota", name, "none")).out
             await store.put("key", bytes(2000))
             assert (await cli(tmp_path, "upgrade")).code == 2

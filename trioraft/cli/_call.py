@@ -14,6 +14,7 @@ from .._errors import (
 )
 from ..replicated import Replicated, call_by_name
 from ._client import bounded, open_object
+from ._connect import QUOTA_ADVICE
 from ._output import EXIT_PROBLEM, finish, print_error
 from ._values import parse_arguments, print_value, to_json
 
@@ -33,6 +34,7 @@ async def run(options: Namespace) -> int:
             }
             text = f"{options.method}() raised {failure['class']}: {failure['text']}"
             notes = "".join(f" ({note})" for note in getattr(error, "__notes__", ()))
+            text += QUOTA_ADVICE * (failure["class"] == QuotaExceededError.__name__)
             print_error(text + notes, error)
             return finish(options, {"result": None, "error": failure}, [], EXIT_PROBLEM)
     if result is not None and not options.json:

@@ -14,6 +14,7 @@ from .._errors import (
     ConfigError,
     GroupNotFoundError,
     NotAllowedError,
+    QuotaExceededError,
     RaftError,
     RejectedError,
     TransportError,
@@ -342,8 +343,14 @@ _ADVICE: Final = {
 """Advice to append to a `TransportError`, by its kind."""
 
 
+QUOTA_ADVICE: Final = " or `trioraft quota GROUP SIZE`"
+"""Continues the text of a `QuotaExceededError`, which replicas store and so cannot change."""
+
+
 def with_advice(error: RaftError) -> str:
     """Return the error's text and the next step."""
+    if isinstance(error, QuotaExceededError):
+        return f"{error}{QUOTA_ADVICE}"
     if not isinstance(error, TransportError):
         return str(error)
     # A client of the whole cluster reports "away" whatever the reasons of the single nodes are.

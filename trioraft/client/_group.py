@@ -459,8 +459,8 @@ class RemoteGroup:
         if group is None:
             self._is_absent = True
             raise GroupNotFoundError(
-                f"there is no group {self._label}: create it with create_group, or run `trioraft"
-                " list-groups` to see those that exist"
+                f"there is no group {self._label}: create it with create_group or `trioraft"
+                " create-group`, or run `trioraft list-groups` to see those that exist"
             )
         self.id, self._members = group.id, await self._pool.addresses_of(group.nodes)
 

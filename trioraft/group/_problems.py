@@ -172,7 +172,7 @@ def find_warnings(driver: Driver) -> Iterator[tuple[Trouble, str]]:
             share = f" ({100 * used // limit} %)" if limit else ""
             text = (
                 f"the state uses {used:,} of the {limit:,} bytes of its quota{share}, and writes"
-                " that exceed the quota are rejected: store less, or raise it with set_quota()"
+                " that exceed the quota are rejected: store less, or raise it with `trioraft quota`"
             )
             yield Trouble.QUOTA, text
     if (watch := pending_of(driver)) is not None:

@@ -96,7 +96,7 @@ def prepare(machine: Replicated, request: dict[str, Any]) -> bytes:
     if version is None:
         return encode_unknown(
             f"version {machine._trioraft.version} is in use, and {method.body.name}() needs version"
-            f" {min(method.bodies)}: call upgrade() when all nodes run this code"
+            f" {min(method.bodies)}: run `trioraft upgrade` when all nodes run this code"
         )
     body = method.bodies[version]
     try:

@@ -68,6 +68,12 @@ def find_peer_conflicts(parts: NodeParts) -> Iterator[Problem]:
         )
         if Objection.STORE in objections.values():
             text += f". If the disk of node {me} was replaced, {_steps(parts, me)}"
+        elif Objection.RECOVERED in objections.values():
+            text += (
+                f". If that recovery or restore left node {me} out, stop it, move its data"
+                f" directory aside, run `trioraft forget-store {me}` on a member, start it with"
+                " --join, and run `trioraft rebalance --wait`"
+            )
         yield Problem("disputed", f"A peer disputes that node {me} is a member", text)
 
 
