@@ -26,9 +26,11 @@ import trio
 
 from .._errors import (
     ConfigError,
+    GroupNotFoundError,
     OutcomeUnknownError,
     RaftError,
     TransportError,
+    UnknownMethodError,
     name_nodes,
     printable,
 )
@@ -36,6 +38,7 @@ from .._tasks import beside
 from .._types import DIRECTORY, GroupId, NodeId
 from ..client import Connection
 from ..transport import check_distinct
+from ._arguments import id_or_name
 from ._client import bounded
 from ._connect import Nodes, Report, at_member, connect, find_member, find_name, open_nodes
 from ._output import (
@@ -575,7 +578,15 @@ async def resize_group(options: Namespace) -> int:
 
 async def delete_group(options: Namespace) -> int:
     async with open_nodes(options) as cluster:
-        name = await find_name(cluster.first, options.name)
+        name: str | GroupNotFoundError
+        try:
+            name = await find_name(cluster.first, options.name)
+        except GroupNotFoundError as error:
+            name = error
+        if isinstance(name, GroupNotFoundError):
+            with suppress(GroupNotFoundError, UnknownMethodError):
+                return await _delete_leftover(options, cluster.first)
+            raise name
         counts = await _count_unfinished(cluster, name)
         unfinished = " and ".join(
             counted(count, _UNFINISHED[key]) for key, count in counts.items() if count
@@ -588,6 +599,13 @@ async def delete_group(options: Namespace) -> int:
         await cluster.first.call("delete-group", name)
     had = f"; it had {unfinished} when the deletion began" * any(counts.values())
     return finish(options, {"name": name, **counts}, [f"group {name} is deleted{had}"])
+
+
+async def _delete_leftover(options: Namespace, connection: Connection) -> int:
+    group_id = id_or_name(options.name)
+    await connection.call("delete-leftover", group_id, options.yes)
+    text = f"the leftover replica of group {group_id} on node {connection.node_id} is deleted"
+    return finish(options, {"name": None, **dict.fromkeys(_UNFINISHED)}, [text])
 
 
 async def _count_unfinished(cluster: Nodes, name: str) -> dict[str, int | None]:

@@ -189,8 +189,8 @@ class AddressBook:
                 (
                     "`addresses` differs from the address announced later for %s%s. The"
                     " announced address is used, with the configured one as a fallback. This"
-                    " resolves itself during a rolling move; otherwise correct `addresses` or"
-                    " call set_address"
+                    " resolves itself during a rolling move; otherwise correct `addresses`"
+                    " (`nodes` of the configuration file), and restart"
                 ),
                 ", ".join(overruled[:_SHOWN_MAX]),
                 ", ..." if overruled[_SHOWN_MAX:] else "",
@@ -471,6 +471,8 @@ class KnownStores:
             node_id for node_id in records.node_ids() if records.find(node_id).store_id is not None
         }
         """The nodes whose store id is durable."""
+        self.changed_at = dict[NodeId, float]()
+        """When this process last pinned or unpinned each node's store id."""
 
     def check(self, node_id: NodeId, store_id: str) -> str | None:
         """Return the reason to reject this store for the node, or None. Pins the first store id
@@ -478,7 +480,7 @@ class KnownStores:
         """
         known = self._records.find(node_id).store_id or self._pending.get(node_id)
         if known is None:
-            self._pending[node_id] = store_id
+            self._pending[node_id], self.changed_at[node_id] = store_id, trio.current_time()
             self._nursery.start_soon(self._remember, node_id, store_id)
         elif known != store_id:
             return (
@@ -503,6 +505,7 @@ class KnownStores:
             if self._records.find(node_id).store_id is None:
                 self.known.discard(node_id)
                 self._pending.pop(node_id, None)
+                self.changed_at[node_id] = trio.current_time()
 
     async def _remember(self, node_id: NodeId, store_id: str) -> None:
         def with_store(record: PeerRecord) -> PeerRecord:

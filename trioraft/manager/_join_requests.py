@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 import re
+from collections.abc import Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
@@ -29,7 +30,7 @@ from .._errors import (
 from .._types import DIRECTORY, NodeId
 from ..group import RaftGroup, driver_of
 from ..transport import Caller, check_distinct
-from ._address_book import AddressBook, checked_address, is_local
+from ._address_book import AddressBook, KnownStores, checked_address, is_local
 from ._config import NodeContext
 from ._fence import replacement_steps
 from ._peers import Peers
@@ -46,7 +47,7 @@ WAITING_SECONDS: Final = 10.0
 """How long a node is listed after its last request."""
 
 _JOIN_SECONDS: Final = 10.0
-"""How long `admit` waits for a waiting node to join."""
+"""How long `admit` and a rebalance wait for a new node to register."""
 
 _POLL_SECONDS: Final = 0.1
 
@@ -69,6 +70,7 @@ class JoinRequests:
         given: NodeContext,
         *,
         book: AddressBook,
+        stores: KnownStores,
         peers: Peers,
         replicas: LocalReplicas,
         joiner: Joiner,
@@ -76,7 +78,7 @@ class JoinRequests:
     ) -> None:
         self._given, self._me = given, given.node_id
         self._book, self._peers, self._replicas, self._joiner = book, peers, replicas, joiner
-        self._by_certificate = by_certificate
+        self._stores, self._by_certificate = stores, by_certificate
         self._waiting = dict[NodeId, _Waiting]()
 
     def waiting(self) -> dict[NodeId, str]:
@@ -125,6 +127,21 @@ class JoinRequests:
                 ):
                     await trio.sleep(_POLL_SECONDS)
         return True
+
+    async def wait_for_new_disks(self, without: Collection[NodeId]) -> None:
+        """Wait until the peers that have just got a new disk can be given groups.
+
+        Such a node is ready a moment before it has registered, and a rebalance would then leave
+        its groups short of a replica. The wait ends `_JOIN_SECONDS` after the change of its disk.
+        """
+        for node_id, changed_at in list(self._stores.changed_at.items()):
+            if node_id in without or node_id not in self._peers:
+                continue
+            with trio.move_on_at(changed_at + _JOIN_SECONDS), suppress(RaftError):
+                while not (  # noqa: ASYNC110  # has no event
+                    self._peers.is_live(node_id) and _can_host(self._directory()[0], node_id)
+                ):
+                    await trio.sleep(_POLL_SECONDS)
 
     async def cancel(self, node_id: NodeId) -> None:
         """See `MultiRaftManager.cancel_admission`."""

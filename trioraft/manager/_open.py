@@ -127,7 +127,7 @@ class NodeRuntime:
         if given.credentials is not None:
             self._certificates = Certificates(given.credentials, given.announcer)
         self._book = AddressBook(given, peer_records, peers=self._peers, nursery=providers)
-        stores = KnownStores(peer_records, providers, given.announcer)
+        stores = self._stores = KnownStores(peer_records, providers, given.announcer)
         self.joiner = Joiner(given, join, self._book, stores, self._peers, self._has_leader)
         self._directory = LocalDirectory(given, self._hosting, self._peers)
         given.announcer.name_of = self._directory.name_of
@@ -187,6 +187,7 @@ class NodeRuntime:
         join_requests = JoinRequests(
             given,
             book=self._book,
+            stores=self._stores,
             peers=self._peers,
             replicas=replicas,
             joiner=self.joiner,

@@ -254,8 +254,9 @@ class Reconciler:
             _log.warning(
                 "placement: %d groups on node %d are not in the group directory, such as group %d:"
                 " either they were deleted during a long outage of the node, or the directory was"
-                " re-created. The node keeps them; see docs/troubleshooting.md",
-                *(len(strays), me, strays[0]),
+                " re-created. The node keeps them, as each may be the last copy. `trioraft groups`"
+                " lists them there, and `trioraft delete-group id:%d` removes one",
+                *(len(strays), me, strays[0], strays[0]),
             )
         if found or differing:
             await directory.compare(me, found, differing)

@@ -75,6 +75,7 @@ METHODS: Final[dict[str, Method]] = {
     "list-groups": Method(_named.list_groups, "read", takes_operations=True),
     "resize-group": Method(_named.resize_group, "operate", takes_operations=True),
     "delete-group": Method(_named.delete_group, "operate", takes_operations=True),
+    "delete-leftover": Method(_named.delete_leftover, "operate", takes_operations=True),
     "plan": Method(_named.plan, "read", takes_operations=True),
     "rebalance": Method(_named.rebalance, "operate", takes_operations=True),
     "rebalance-progress": Method(_named.rebalance_progress, "read", takes_operations=True),

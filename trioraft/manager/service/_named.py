@@ -9,8 +9,8 @@ from typing import Any, Final, cast
 import attrs
 import trio
 
-from ..._errors import ConfigError, RaftError, repr_of
-from ..._types import DIRECTORY, GroupId, NodeId
+from ..._errors import ConfigError, GroupNotFoundError, RaftError, check_flag, repr_of
+from ..._types import DIRECTORY, PLACED_IDS, GroupId, NodeId
 from ...client import CONFIRM_TIMEOUT, PlacedGroup, Progress, check_target
 from ...group import driver_of
 from .._operations import Operations
@@ -73,6 +73,35 @@ async def delete_group(operations: Operations, name: str) -> None:
     await operations.delete_group(name)
 
 
+async def delete_leftover(operations: Operations, group_id: GroupId, is_confirmed: bool) -> None:
+    """Delete this node's replica of a named group that the group directory does not list.
+
+    Raises:
+        GroupNotFoundError: the node has no such replica.
+        ConfigError: it has one, and the caller has not confirmed.
+    """
+    check_flag("is_confirmed", is_confirmed)
+    _ = operations.placement  # raises if this node has none
+    parts = operations.parts
+    directory = await parts.directory.caught_up()
+    if (
+        type(group_id) is not int
+        or group_id not in PLACED_IDS
+        or group_id == DIRECTORY
+        or group_id in directory.groups
+        or group_id not in parts.hosting.on_disk()
+    ):
+        raise GroupNotFoundError(
+            f"node {parts.node_id} has no leftover replica of group {repr_of(group_id)}"
+        )
+    if not is_confirmed:
+        raise ConfigError(
+            f"group {group_id} is not in the group directory, and its replica on node"
+            f" {parts.node_id} may be the last copy: pass --yes to delete that replica"
+        )
+    await parts.replicas.remove(group_id, force=True)
+
+
 async def plan(operations: Operations, without: list[NodeId]) -> list[dict[str, Any]]:
     nodes = _nodes(without)
     return [attrs.asdict(move) for move in await operations.placement.plan(nodes)]
@@ -80,6 +109,7 @@ async def plan(operations: Operations, without: list[NodeId]) -> list[dict[str, 
 
 async def rebalance(operations: Operations, without: list[NodeId]) -> list[dict[str, Any]]:
     nodes = _nodes(without)
+    await operations.parts.join_requests.wait_for_new_disks(nodes)
     return [attrs.asdict(move) for move in await operations.placement.rebalance(nodes)]
 
 
