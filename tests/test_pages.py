@@ -485,7 +485,7 @@ def commands(page: str) -> list[list[str]]:
     return [words for words in found if words]
 
 
-OTHER_PROGRAMS = {"apt-get", "cat", "curl", "eval", "git", "kill", "mv", "source", "twine"}
+OTHER_PROGRAMS = {"apt-get", "cat", "curl", "eval", "git", "kill", "mv", "source", "twine", "wait"}
 
 
 @pytest.mark.parametrize("page", pages_with("sh", "console"))

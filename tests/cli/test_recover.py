@@ -298,7 +298,7 @@ def test_new_nodes_get_their_own_directories(tmp_path: Path) -> None:
     two, three = tmp_path / "2", tmp_path / "3"
     early = run("recover", home, "--new-node", f"2={two}")
     assert early.code == 1
-    assert early.err.index("#replace-a-lost-disk") < early.err.index("with --as-only-voter")
+    assert early.err.index("#replaced-disks") < early.err.index("with --as-only-voter")
     assert not two.exists()
     assert run("recover", home, *ALONE, "--new-node", f"2={two}", f"3={three}").code == 0
     documents = [run("inspect", each, "--json").document for each in (home, two, three)]

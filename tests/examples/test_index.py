@@ -25,7 +25,6 @@ SELF_CONTAINED = {
 WITH_HELP = [
     "bench.py",
     "cluster.py",
-    "notes.py",
     "raft_multi_node.py",
     "web_service.py",
     "workers.py",

@@ -17,30 +17,34 @@ from tests import progress
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "backup.md").read_text()
-BLOCKS = dict(re.findall(r"<!-- name: ([\w-]+) -->\n```\w+\n(.*?)```", PAGE, re.DOTALL))
+BLOCKS = dict(re.findall(r"<!-- name: ([\w.-]+) -->\n```\w+\n(.*?)```", PAGE, re.DOTALL))
 
-UNTIL_UP = "until trioraft status > /dev/null 2>&1; do sleep 0.1; done"
-"""Waits for a node to start. A person typing the commands is slow enough not to need this."""
-STOP = "kill $(jobs -p); wait"
-"""Stops the nodes, which the page describes only in prose."""
-
-SCRIPT = [
-    BLOCKS["three-nodes"],
-    "echo ---",
-    BLOCKS["lose-one-disk"],
-    BLOCKS["replace-it"],
-    BLOCKS["lose-two-disks"],
-    "echo ---",
-    BLOCKS["be-back"],
-    "echo ---",
-    BLOCKS["three-again"],
-    UNTIL_UP,
-    BLOCKS["add-them"],
-    BLOCKS["back-up"],
-    STOP,
-    BLOCKS["restore"],
-    STOP,
+STEPS = [
+    "three-nodes",
+    "lose-one-disk",
+    "replace-it",
+    "lose-two-disks",
+    "be-back",
+    "three-again",
+    "back-up",
+    "restore",
 ]
+
+
+def typed(block: str, port: int) -> str:
+    """Add the pauses that the page asks for: wait until the started nodes respond."""
+    lines, starting = [], []
+    for line in block.splitlines():
+        if found := re.match(r"trioraft serve .*--node-id (\d)", line):
+            starting.append(f"127.0.0.1:{port + int(found[1]) - 1}")
+        lines.append(line)
+        if found and not block.partition(line)[2].startswith("\ntrioraft serve"):
+            # Exit code 2 means that the node is unreachable, and 1 that it has a problem.
+            lines += [
+                f"until trioraft status --node {each} &> /dev/null || [ $? = 1 ]; do :; done"
+                for each in starting
+            ]
+    return "\n".join(lines)
 
 
 def three_ports() -> int:
@@ -57,12 +61,15 @@ def test_the_drill_runs_as_printed(tmp_path: Path) -> None:
     port = three_ports()
     bin_path = tmp_path / "bin"
     bin_path.mkdir()
-    for name, arguments in (("python", ""), ("trioraft", "-m trioraft")):
-        program = bin_path / name
-        program.write_text(f'#!/bin/sh\nexec {sys.executable} {arguments} "$@"\n')
-        program.chmod(0o700)
-    (tmp_path / "notes.py").write_text((ROOT / "examples" / "notes.py").read_text())
-    script = "set -e\n" + "\n".join(SCRIPT).replace("127.0.0.1:5001", f"127.0.0.1:{port}")
+    program = bin_path / "trioraft"
+    program.write_text(f'#!/bin/sh\nexec {sys.executable} -m trioraft "$@"\n')
+    program.chmod(0o700)
+    config = re.sub(r":500(\d)", lambda found: f":{port + int(found[1]) - 1}", BLOCKS["drill.toml"])
+    (tmp_path / "drill.toml").write_text(config)
+    blocks = {name: typed(BLOCKS[name], port) for name in STEPS}
+    for name in ("replace-it", "three-again"):
+        blocks[name] += "\ntrioraft list-groups"
+    script = "set -e\n" + "\necho ---\n".join(blocks.values()) + "\nkill $(jobs -p); wait"
     with (tmp_path / "out").open("w") as out, (tmp_path / "errors").open("w") as errors:
         shell = subprocess.Popen(
             ["bash", "-c", script],
@@ -74,7 +81,7 @@ def test_the_drill_runs_as_printed(tmp_path: Path) -> None:
                 **os.environ,
                 "PATH": f"{bin_path}:{os.environ['PATH']}",
                 "PYTHONPATH": str(ROOT),
-                "PORT": str(port),
+                "TRIORAFT_ALLOW_TMPFS": "1",
                 "TRIORAFT_NODE": f"127.0.0.1:{port}",
             },
         )
@@ -86,15 +93,14 @@ def test_the_drill_runs_as_printed(tmp_path: Path) -> None:
         shell.wait()
     printed = (tmp_path / "out").read_text()
     assert status == 0, printed + (tmp_path / "errors").read_text()
-    first, replaced, back, rest = printed.split("---\n")
-    assert first == "written by three nodes\n"
-    assert replaced.endswith("group 1 has voters 1, 2 and 3 now\n")
-    assert back.endswith(BLOCKS["be-back-prints"])
-    assert "1 group recovered. Next:" in back
-    assert rest.endswith(BLOCKS["restore-prints"])
+    outputs = dict(zip(STEPS, printed.split("---\n"), strict=True))
+    for name in ("replace-it", "three-again"):
+        assert re.search(r"^kv .* 1, 2 and 3\n\Z", outputs[name], re.MULTILINE), outputs[name]
+    assert "2 groups recovered" in outputs["be-back"]
+    assert outputs["restore"].endswith("a\twritten by three nodes\nb\twritten by one node\n")
 
 
-def test_each_command_of_the_page_is_run() -> None:
-    assert {name for name in BLOCKS if not name.endswith("-prints")} == {
-        name for name, block in BLOCKS.items() if block in SCRIPT
-    }
+def test_each_block_of_the_drill_is_run() -> None:
+    drill = PAGE.partition("## Recovery drill")[2]
+    assert re.findall(r"<!-- name: (\S+) -->\n```sh", drill) == STEPS
+    assert drill.count("```sh") == len(STEPS)

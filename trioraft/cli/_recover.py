@@ -487,7 +487,7 @@ async def make_joining(report: DirectoryReport, targets: Mapping[NodeId, str]) -
     ):
         raise RefusedError(
             "nothing was changed: to add a node to a group that has its majority, see"
-            " docs/backup.md#replace-a-lost-disk. --new-node is only for recovered groups, and"
+            " docs/troubleshooting.md#replaced-disks. --new-node is only for recovered groups, and"
             f" {report.base_dir} has none. Only if a majority is permanently lost, recover them"
             " with --as-only-voter"
         )

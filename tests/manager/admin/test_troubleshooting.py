@@ -7,7 +7,6 @@ import re
 import textwrap
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -16,10 +15,9 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.manager.cluster import Cluster, Journal, SimNode, eventually
+from tests.manager.cluster import Cluster, Journal, eventually
 from tests.manager.test_joining import damage
 from trioraft import Replicated, command
-from trioraft.objects import Queue
 from trioraft.storage import SimulatedDisk
 
 PAGE = Path(__file__).parents[3] / "docs" / "troubleshooting.md"
@@ -75,21 +73,6 @@ def machine_of(cluster: Cluster, node_id: int = 1) -> Any:
     return cluster.nodes[node_id].machines[7]
 
 
-async def test_settle_an_address(virtual_time: None) -> None:
-    async with cluster_of(Journal) as cluster:
-        await run("settle-an-address", manager=cluster.nodes[1].up)
-        await eventually(lambda: cluster.nodes[3].up.addresses[2] == "10.0.1.2:5001")
-
-
-async def test_forget_a_node(virtual_time: None) -> None:
-    async with cluster_of(Journal) as cluster:
-        await cluster.stop(3)
-        leader = await cluster.leader(7)
-        await leader.group(7).propose("x")
-        await run("forget-a-node", group=leader.group(7), manager=leader.up)
-        await eventually(lambda: all(3 not in node.up.addresses for node in cluster.running()))
-
-
 async def test_bound_the_wait(virtual_time: None, capsys: pytest.CaptureFixture[str]) -> None:
     async with cluster_of(Counter) as cluster:
         counter, group = machine_of(cluster), cluster.nodes[1].group(7)
@@ -121,17 +104,6 @@ async def test_declare_errors(virtual_time: None) -> None:
                 await machine_of(cluster, node_id).finish("nothing")
         await machine_of(cluster).put("laundry", "wash")
         assert await machine_of(cluster, 2).finish("laundry") == "wash"
-
-
-async def test_settle_dead_letters(virtual_time: None) -> None:
-    async with cluster_of(partial(Queue, attempts=1)) as cluster:  # type: ignore[arg-type]  # a factory
-        queue: Queue[str] = machine_of(cluster)
-        for reason in ("no such address", "no connection"):
-            await queue.put("a mail", id=reason)
-            await queue.fail((await queue.take()).key, reason)
-        await run("settle-dead-letters", queue=queue)
-        assert await queue.counts() == {"waiting": 1, "taken": 0, "dead": 0}
-        assert (await queue.take()).id == "no connection"
 
 
 async def test_call_from_a_thread() -> None:
@@ -297,28 +269,6 @@ async def test_replace_a_corrupt_placed_replica(virtual_time: None) -> None:
         assert await again.add(1) == 0x5EED + 1
 
 
-async def test_delete_a_leftover_group(
-    virtual_time: None, caplog: pytest.LogCaptureFixture
-) -> None:
-    settings = trioraft.PlacementConfig(objects=[Counter], directory=[1])
-    async with cluster_of(Counter, lazy=True, groups=0, placement=lambda _: settings) as cluster:
-        placed = await cluster.nodes[1].up.create_group("counter", Counter)
-        await cluster.crash(2)
-        await trio.sleep(3)
-        await cluster.nodes[1].up.rebalance(without=[2])
-        await eventually(lambda: not _directory(cluster.nodes[1]).is_balancing)
-        await cluster.nodes[1].up.delete_group("counter")
-        await eventually(lambda: 2 not in _directory(cluster.nodes[1]).nodes)
-        await cluster.start(2)
-        await eventually(lambda: "are not in the group directory" in caplog.text)
-        await run("delete-a-leftover-group", manager=cluster.nodes[2].up, group_id=placed.id)
-        assert cluster.nodes[2].up.group_ids == [10**12]
-
-
-def _directory(node: SimNode) -> Any:
-    return node.group(10**12).machine
-
-
 async def test_replace_a_disk(virtual_time: None) -> None:
     async with cluster_of(Counter, lazy=True) as cluster:
         for manager in (node.up for node in cluster.nodes.values()):
@@ -357,16 +307,3 @@ async def test_keep_one_of_two_groups(virtual_time: None) -> None:
             lambda: all(cast("Counter", replica.machine).value == 5 for replica in joined)
         )
         assert all(replica.status().voters == {1, 2, 3} for replica in joined)
-
-
-async def test_find_differing_settings(
-    virtual_time: None, capsys: pytest.CaptureFixture[str]
-) -> None:
-    async with cluster_of(Counter) as cluster:
-        await cluster.quit(1)
-        cluster.config = trioraft.MultiRaftConfig(election_timeout=5)
-        await cluster.start(1)
-        manager = cluster.nodes[2].up
-        await eventually(lambda: manager.status().differences != ())
-        await run("find-differing-settings", manager=manager)
-        assert "election_timeout is 1.0 on node 2 and 5.0 on node 1" in capsys.readouterr().out

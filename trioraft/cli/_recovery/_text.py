@@ -135,7 +135,7 @@ def _numbered_steps(plan: Plan, lost: Sequence[NodeId]) -> Iterator[str]:
     if held := {member for group in intact for member in group.members}.intersection(lost):
         yield (
             f"The survivors reject a new disk of {nodes(held)} while an unchanged numbered group"
-            " lists it: see docs/backup.md#replace-a-lost-disk."
+            " lists it: see docs/troubleshooting.md#replaced-disks."
         )
 
 
