@@ -12,9 +12,11 @@ from tests.manager.cluster import Cluster, eventually, running_cluster
 from tests.manager.placement.test_placement import Jobs, placing, settle
 from tests.manager.test_diverged_replicas import Tables, account_of, told
 from trioraft import ConfigError, ReplicaDiffers
+from trioraft._types import DIRECTORY
 from trioraft.group import driver_of
 from trioraft.manager import ok_to_stop, why_not_ready
 from trioraft.manager.admin import _survey
+from trioraft.manager.placement._directory_leader import DirectoryLeader
 from trioraft.manager.service._methods import METHODS
 
 
@@ -161,3 +163,27 @@ async def test_a_diverged_replica_still_votes(virtual_time: None) -> None:
         assert await leader.group().propose("a") == 2
         report = await check(cluster, diverged, at=diverged)
         assert (report["answer"], names(report, "would_lose")) == ("no", [1])
+
+
+@pytest.mark.parametrize("name", ["jobs", "directory"])
+async def test_a_group_that_is_getting_its_third_voter_back_is_waited_for(
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    async with placing(3) as cluster:
+        await settle(cluster)
+        jobs = await cluster.nodes[1].up.create_group("jobs", Jobs)
+        await settle(cluster)
+        await all_ready(cluster)
+        monkeypatch.setattr(DirectoryLeader, "_choose_members", lambda *_: True)
+        leader = await cluster.leader(jobs.id if name == "jobs" else DIRECTORY)
+        out, other = sorted({1, 2, 3} - {leader.node_id})
+        group = leader.group(jobs.id if name == "jobs" else DIRECTORY)
+        await group.change_membership(voters={leader.node_id, other}, learners={out})
+        await trio.sleep(2)
+        report = await check(cluster, other)
+        assert (report["answer"], names(report, "would_lose")) == ("no", [name])
+
+        await leader.up.resize_group(name, replicas=2)
+        await trio.sleep(2)
+        report = await check(cluster, other)
+        assert (report["answer"], names(report, "never_tolerate")) == ("yes", [name])

@@ -18,7 +18,7 @@ import attrs
 import trio
 
 from ..._errors import ConfigError, name_nodes, repr_of
-from ..._types import GroupId, Index, NodeId
+from ..._types import DIRECTORY, GroupId, Index, NodeId
 from ...observe import with_names
 from .._parts import NodeParts
 from ._survey import PAGE_SIZE, Group, State, Survey, survey
@@ -97,7 +97,7 @@ async def _examine(
         possible = group.intact() | absent
         if node_id not in possible or not group.has_majority(possible):
             kind = "without_majority"
-        elif node_id in group.newest.voters and len(group.newest.voters) < 3:
+        elif node_id in group.newest.voters and _intended_voters(parts, group_id, group) < 3:
             kind = "never_tolerate"
         elif group.has_majority(counted | found.silent.keys() - {node_id}):
             kind = "unknown"
@@ -113,6 +113,20 @@ async def _examine(
             name = parts.directory.name_of(group_id)
             findings.lists[kind].append({"group": group_id, "name": name, "text": text})
     return findings
+
+
+def _intended_voters(parts: NodeParts, group_id: GroupId, group: Group) -> int:
+    """Return a group's number of voters, including those that placement is about to add back, as it
+    does after it has rebuilt a replica.
+    """
+    count, local = len(group.newest.voters), parts.directory
+    if local.group is None:
+        return count
+    directory = local.directory
+    if group_id == DIRECTORY:
+        return max(count, min(directory.voter_count or 3, len(local.live() - directory.draining())))
+    row = directory.groups.get(group_id)
+    return count if row is None else max(count, min(row["replicas"], len(row["nodes"])))
 
 
 def _mark_of(group: Group) -> Index:
