@@ -52,6 +52,8 @@ async def test_two_empty_nodes_form_no_cluster(virtual_time: None) -> None:
             assert node.group(DIRECTORY).status().last_index == 0
             assert "node 1 knows it with another disk" in (why_not_ready(node.up) or "")
         service = cluster.nodes[2].up.service
+        # The CLI asks for these before it examines a group.
+        assert [*await service.call(Caller("test"), "nodes", [], None)] == [1, 2, 3]
         for method in ("list-groups", "create-group", "backup", "backup-pin", "topology", "join"):
             with pytest.raises(TransportError, match="mark-ready") as raised:
                 await service.call(Caller("test"), method, [], None)
@@ -174,3 +176,127 @@ async def test_two_empty_nodes_elect_no_leader_of_a_numbered_group(virtual_time:
             assert fenced(cluster) == [2, 3]
             assert "change-members" in problems(cluster, 2)["fenced"]
             assert [cluster.nodes[each].group().status().term for each in (2, 3)] == [0, 0]
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_numbered_groups_that_began_without_the_survivor_are_fenced(
+    virtual_time: None, restarts: bool
+) -> None:
+    with trio.fail_after(100):
+        async with running_cluster() as cluster:
+            await eventually(lambda: sees(cluster, 1, 2, 3))
+            await cluster.stop(1)
+            await lose_disks(cluster, 2, 3)
+            await cluster.leader()
+            if restarts:
+                await cluster.crash(2, 3)
+                await cluster.start(2, 3)
+            await cluster.start(1)
+            await trio.sleep(10)
+            assert fenced(cluster) == [2, 3]
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_disk_of_an_earlier_cluster_does_not_stop_numbered_groups(
+    virtual_time: None, restarts: bool
+) -> None:
+    with trio.fail_after(100):
+        async with running_cluster() as cluster:
+            await cluster.leader()
+            stale = [await replace_disk(cluster, node_id) for node_id in (1, 2, 3)][-1]
+            await cluster.start()
+            await eventually(lambda: sees(cluster, 1, 2, 3) and sees(cluster, 2, 1, 3))
+            await cluster.crash(3)
+            if restarts:  # after the first steps of a disk replacement
+                await (await cluster.leader()).group().change_membership(voters={1, 2})
+                await trio.sleep(1)
+                for node_id in (1, 2):
+                    await cluster.nodes[node_id].up.forget_store(3)
+                await cluster.crash(1, 2)
+                await cluster.start(1, 2)
+            cluster.nodes[3].disk = stale
+            await cluster.start(3)
+            await trio.sleep(10)
+            assert "disputed" in problems(cluster, 1)
+            assert not {1, 2} & {*fenced(cluster)}
+
+
+async def test_a_replaced_node_is_not_fenced_for_a_numbered_group_that_it_adds(
+    virtual_time: None,
+) -> None:
+    with trio.fail_after(100):
+        async with running_cluster() as cluster:
+            await eventually(lambda: sees(cluster, 1, 2, 3) and sees(cluster, 2, 1, 3))
+            await replace_disk(cluster, 3)
+            await (await cluster.leader()).group().change_membership(voters={1, 2})
+            await trio.sleep(1)
+            await cluster.nodes[1].up.forget_store(3)  # node 2 is overlooked
+            cluster.joined.add(3)
+            await cluster.start(3)
+            await cluster.join(3)
+            if not cluster.nodes[1].group().is_leader:
+                await cluster.nodes[2].group().transfer_leadership(1)
+            await trio.sleep(1)
+            await cluster.nodes[1].group().change_membership(voters={1, 2, 3})
+            for node in cluster.running():
+                await node.up.add_group(2, members={1, 2, 3})
+            await trio.sleep(10)
+            assert not fenced(cluster)
+            assert "disputed" in problems(cluster, 3)
+
+
+async def test_a_survivor_that_is_not_an_initial_voter_fences_a_cluster_with_groups(
+    virtual_time: None,
+) -> None:
+    async with placing(4) as cluster:
+        await settle(cluster)
+        await cluster.crash(4)
+        await lose_disks(cluster, 1, 2, 3)
+        await cluster.nodes[1].up.create_group("jobs", Jobs)  # as a program does at each start
+        await cluster.start(4)
+        await trio.sleep(10)
+        assert fenced(cluster) == [1, 2, 3]
+
+
+async def test_a_first_node_is_fenced_although_it_has_created_a_group(virtual_time: None) -> None:
+    async with placing(3, placement=with_voters(dict.fromkeys((1, 2, 3), (1,)))) as cluster:
+        await settle(cluster)
+        await cluster.crash(2, 3)
+        cluster.addresses[1] = {1: address_of(1)}
+        await lose_disks(cluster, 1)
+        await cluster.nodes[1].up.create_group("jobs", Jobs, replicas=1)
+        await cluster.start(2, 3)
+        await trio.sleep(10)
+        assert fenced(cluster) == [1]
+
+
+async def test_one_unlisted_node_of_an_earlier_cluster_fences_nothing(virtual_time: None) -> None:
+    async with placing(4) as cluster:
+        await settle(cluster)
+        await cluster.crash(4)
+        for node_id in (1, 2, 3):
+            del cluster.addresses[node_id][4]
+        await lose_disks(cluster, 1, 2, 3)
+        await cluster.nodes[1].up.create_group("jobs", Jobs)
+        await cluster.start(4)
+        await trio.sleep(10)
+        assert not fenced(cluster)
+        assert "Node 4 knows it with another disk" in problems(cluster, 1)["disputed"]
+
+
+async def test_a_replaced_node_returns_although_an_objecting_peer_is_down(
+    virtual_time: None,
+) -> None:
+    async with placing(5) as cluster:
+        one = cluster.nodes[1].up
+        await settle(cluster)
+        await one.create_group("jobs", Jobs)
+        await lose_disks(cluster, 3)
+        await trio.sleep(10)
+        await one.rebalance(without=[3])
+        await eventually(lambda: 3 not in directory_of(cluster.nodes[1]).nodes)
+        await trio.sleep(5)
+        await cluster.crash(5)
+        for node_id in (1, 2, 4):
+            await cluster.nodes[node_id].up.forget_store(3)
+        await eventually(lambda: why_not_ready(cluster.nodes[3].up) is None, seconds=60)

@@ -10,12 +10,14 @@ node that bootstrapped on this disk is *fenced* if
 
 - its cluster has no groups yet, so that there is nothing to lose; or
 - the peer is an initial voter and knows an earlier cluster, so that the others began without it; or
+- the peer knows this node with another disk, and either it is in the address book, or such peers
+  are as many as the nodes of this cluster; or
 - a majority of the directory's voters objects.
 
-The first two do not apply to a peer that has registered in this node's directory. It has accepted
+The first three do not apply to a peer that has registered in this node's directory. It has accepted
 this cluster before, so what objects now is a stale or misconfigured process. Without placement
-there is no directory: a node is fenced in its first incarnation, by an initial voter of one of its
-groups that has never accepted it.
+there is no directory: a node is fenced by an initial voter of one of its groups that is still a
+member, and that it has not met before.
 
 A fenced node is not ready, rejects clients, takes no part in elections, and deletes nothing. The
 fence is durable, because the objecting peer has to be stopped for a forced recovery.
@@ -128,8 +130,8 @@ class Fence:
         self._heard_at = dict[NodeId, float]()
         self._overruled = set[NodeId]()
         """Peers that cannot fence this process, because of `lift`."""
-        self._accepting = set[NodeId]()
-        """Peers that have accepted this process."""
+        self._met = {peer for peer in records.node_ids() if book.store_of(peer) is not None}
+        """Peers that an earlier process has met, or that have accepted this one."""
         self._changed = Wakeup()
 
     # Handshakes.
@@ -149,7 +151,7 @@ class Fence:
 
     def accepted_by(self, peer: Identity) -> None:
         node_id = peer.node_id
-        self._accepting.add(node_id)
+        self._met.add(node_id)
         if node_id not in self.objections or self._objection_of(peer) is not None:
             return
         # NB: a directory that has elected its own leader must not merge with the peer's.
@@ -196,7 +198,9 @@ class Fence:
     def _has_bootstrapped(self) -> bool:
         """Return whether this node is an initial voter that no membership change has added."""
         if self._given.placement is None:
-            return self._has_group_begun_with(self._me)
+            records = (each.record for each in self._given.storage.recovered.values())
+            has_joined = any(each is not None and each.me.replica != NOTHING for each in records)
+            return not has_joined and self._has_group_begun_with(self._me)
         if not self.origin.genesis or GroupKey(DIRECTORY, self.origin.directory).is_drawn:
             return False
         if (group := self._local.group) is None:
@@ -205,8 +209,8 @@ class Fence:
 
     def _binds(self, peer: NodeId) -> bool:
         if self._given.placement is None:  # there is no record of who has been a member
-            is_new = self._given.record.incarnation == 1 and peer not in self._accepting
-            return is_new and self._has_group_begun_with(peer)
+            is_awaited = peer not in self._met and self._hosting.has_group_with(peer)
+            return is_awaited and self._has_group_begun_with(peer)
         if (group := self._local.group) is None:
             return False
         status, directory = group.status(), self._local.directory
@@ -216,6 +220,12 @@ class Fence:
         if (status.last_index and not is_current) or peer in directory.nodes:
             return False
         if self.objections[peer] is not Objection.VOTERS and status.replicas.get(peer) == NOTHING:
+            return True
+        known = directory.nodes.keys() | directory.decommissioned.keys()
+        survivors = {
+            each for each, why in self.objections.items() if why is Objection.STORE
+        } - known
+        if peer in survivors and (peer in self._book.addresses() or len(survivors) >= len(known)):
             return True
         has_groups = self._has_other_groups() if status.last_index else self._had_groups
         return not (has_groups or directory.groups)
