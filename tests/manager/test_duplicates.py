@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from copy import deepcopy
 from typing import Any
 
 import attrs
@@ -14,6 +15,7 @@ from tests.manager.cluster import Cluster, eventually, running_cluster
 from tests.manager.test_stores import sees
 from trioraft import TransportError
 from trioraft.manager import node_report, why_not_ready
+from trioraft.transport import Caller
 from trioraft.transport._handshake import greet
 from trioraft.wire import Hello, Origin
 
@@ -127,13 +129,67 @@ async def test_a_restart_after_a_power_cut_waits_one_election_timeout(virtual_ti
         assert "duplicate-node" not in problems(cluster, 1)
 
 
-async def test_a_rejected_process_reports_that_it_is_the_duplicate(virtual_time: None) -> None:
-    async with connected() as cluster:
-        manager = cluster.nodes[3].up
-        cluster.network.isolate(3)
-        await trio.sleep(2)
-        manager._parts.router.rejected_by(1, "duplicate-node")
-        assert [*problems(cluster, 3)] == ["duplicate-node"]
-        assert "duplicate of node 3" in (why_not_ready(manager) or "")
+@asynccontextmanager
+async def running_copy(cluster: Cluster) -> AsyncIterator[Cluster]:
+    """Run a copy of node 3 with a later incarnation, on a host that the peers do not dial."""
+    await cluster.stop(3)
+    disk = deepcopy(cluster.nodes[3].disk)
+    await cluster.start(3)
+    await trio.sleep(3)
+    async with trio.open_nursery() as nursery:
+        other = Cluster(nursery)
+        other.nodes[3].disk = disk
+        await other.start(3)
+        await other.stop(3)
+        other.network.dial = lambda _, target: cluster.network.dial(0, target)
+        await other.start(3)
+        await trio.sleep(3)
+        yield other
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_rejected_copy_says_so_and_rejects_clients(virtual_time: None) -> None:
+    async with connected() as cluster, running_copy(cluster) as other:
+        await trio.sleep(40)
+        assert "duplicate-node" in problems(cluster, 1)
+        cluster.network.isolate(1)
+        cluster.network.isolate(2)
+        await trio.sleep(40)
+        assert [*problems(other, 3)] == ["duplicate-node"]
+        copy = other.nodes[3].up
+        assert "duplicate of node 3" in (why_not_ready(copy) or "")
+        # It would acknowledge writes to the groups whose only voter it is.
+        for method, arguments in (("backup", []), ("ask", [1, 1, 2, b""])):
+            with pytest.raises(TransportError, match="Stop the copy") as raised:
+                await copy.service.call(Caller("test"), method, arguments, None)
+            assert raised.value.kind == "is-duplicate"
+        assert not (await copy.service.call(Caller("test"), "status", [], None))["is_well"]
+
+
+async def test_a_rejected_copy_does_not_win_at_a_peer_that_restarts(virtual_time: None) -> None:
+    async with connected() as cluster, running_copy(cluster):
+        await cluster.crash(1)
+        cluster.network.cut(1, 3)  # so that the copy comes first
+        await cluster.start(1)
+        await trio.sleep(20)
+        assert "duplicate-node" in problems(cluster, 1)
         cluster.network.heal_all()
-        await eventually(lambda: not problems(cluster, 3), seconds=10)
+        await eventually(lambda: sees(cluster, 1, 3) and sees(cluster, 3, 1), seconds=5)
+
+
+async def test_a_process_that_one_peer_rejects_leaves_the_others(virtual_time: None) -> None:
+    async with connected() as cluster:
+        cluster.nodes[3].up._parts.router.rejected_by(1, "duplicate-node")
+        await trio.sleep(5)
+        assert not sees(cluster, 2, 3)
+        assert not sees(cluster, 3, 2)
+        await cluster.stop(3)
+        await cluster.start(3)
+        await eventually(lambda: sees(cluster, 2, 3) and not problems(cluster, 3), seconds=5)
+
+
+async def test_an_incarnation_that_another_process_has_used_is_stale(virtual_time: None) -> None:
+    async with connected() as cluster:
+        hello = hello_of_a_copy(cluster)
+        await cluster.crash(3)
+        assert await rejection(cluster, hello) == "old-incarnation"

@@ -141,7 +141,7 @@ def test_TP_15_another_protocol_is_detected_by_the_magic(body: bytes) -> None:
 
 
 def test_TP_15_extra_fields_are_ignored_for_forward_compatibility() -> None:
-    assert decode_hello(hello_of([*HELLO_FIELDS, [0, 0, 0, 0, 9], ["zstd"], {"later": 1}])) == HELLO
+    assert decode_hello(hello_of([*HELLO_FIELDS, [0] * 5 + [9], ["zstd"], {"later": 1}])) == HELLO
     assert decode_welcome(welcome_of([*WELCOME_FIELDS, [], 7])) == Welcome(2, STORE, 2)
 
 

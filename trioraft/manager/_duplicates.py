@@ -9,6 +9,10 @@ process decides which it is:
 
 A duplicate stays rejected after the first process stops, or an ordinary restart of the original
 would hand its votes to a copy that has forgotten them.
+
+Each peer decides alone, and forgets at its own restart, so two processes could each win some peers
+and vote twice. A process that one peer rejects therefore withdraws until it ends: it rejects peers
+and clients, and its hellos say that it is a duplicate.
 """
 
 from __future__ import annotations
@@ -17,6 +21,7 @@ from typing import Final, NamedTuple
 
 import attrs
 
+from .._errors import TransportError, name_nodes
 from .._types import Millis, NodeId
 from ..transport import UNDECIDED, Identity
 from ..wire import NO_STORE
@@ -61,26 +66,38 @@ class Duplicates:
         self._holders = dict[NodeId, tuple[_Process, Millis]]()
         """The accepted process of each peer, and when it was first accepted."""
         self._rivals = dict[NodeId, dict[_Process, _Rival]]()
-        self._rejecting = dict[NodeId, Millis]()
-        """When each peer last rejected this process as a duplicate."""
+        self._me = given.node_id
+        self.rejecting: Final = set[NodeId]()
+        """The peers that have rejected this process as a duplicate."""
 
     def check(self, peer: Identity) -> str | None:
         """Return the reason to reject a process that has the expected store id, or None."""
         node_id, process = peer.node_id, _process_of(peer)
-        if node_id not in self._holders or self._holders[node_id][0] == process:
+        if peer.origin.is_duplicate:
+            return self._reject(peer)
+        if node_id not in self._holders or (holder := self._holders[node_id][0]) == process:
             return None
         known = self._rivals.get(node_id, {}).get(process)
         # NB: without a number, a duplicate looks like the original's next incarnation.
         is_barred = known is not None and known.is_duplicate and process.number
         if not is_barred and not self._is_held(node_id):
-            return None
+            is_comparable = process.number and holder.number and process.store_id == holder.store_id
+            if not is_comparable or process.incarnation > holder.incarnation:
+                return None
+            return (
+                f"old-incarnation: incarnation {process.incarnation} of node {node_id} is stale:"
+                f" another process has run as incarnation {holder.incarnation}"
+            )
         rival = self._note(peer)
         if not rival.is_duplicate and self._peers.answered_at(node_id) <= rival.first_seen:
             return f"{UNDECIDED}: another process may still be running as node {node_id}"
-        rival.is_duplicate = True
+        return self._reject(peer)
+
+    def _reject(self, peer: Identity) -> str:
+        self._note(peer).is_duplicate = True
         return (
-            f"duplicate-node: another process was already running as node {node_id}, with the same"
-            " data directory or a copy of it: stop the copy"
+            f"duplicate-node: another process was already running as node {peer.node_id}, with the"
+            " same data directory or a copy of it: stop the copy"
         )
 
     def accept(self, peer: Identity) -> None:
@@ -122,18 +139,26 @@ class Duplicates:
 
     def rejected_by(self, peer: NodeId, code: str) -> None:
         if code == "duplicate-node":
-            self._rejecting[peer] = self._now()
+            self.rejecting.add(peer)
         elif code == "other-store":  # a rejection does not reveal the store id
             self.note_other_store(Identity("", peer, NO_STORE, 0))
 
-    def accepted_by(self, peer: NodeId) -> None:
-        self._rejecting.pop(peer, None)
-
     # Reports.
 
-    def rejecting(self) -> list[NodeId]:
-        """Return the peers that reject this process as a duplicate."""
-        return sorted(peer for peer, at in self._rejecting.items() if self._now() - at < RECENT)
+    def why_withdrawn(self) -> str:
+        """Return the cause and the next steps, for a process that `rejecting` has withdrawn."""
+        return (
+            f"it is rejected by {name_nodes(self.rejecting)}, because another process with the same"
+            " disk or a copy of it came first. Stop the copy. If this is the original, the copy may"
+            " have voted in its place: stop both, and replace the node as if it had lost its disk"
+            " (docs/troubleshooting.md)"
+        )
+
+    def check_own(self) -> None:
+        """Raise if this process is a duplicate. A `TransportError` makes a client move on."""
+        if self.rejecting:
+            text = f"this process is a duplicate of node {self._me}: {self.why_withdrawn()}"
+            raise TransportError("is-duplicate", self._me, text)
 
     def duplicated(self) -> list[NodeId]:
         """Return the peers whose id a second process claims."""

@@ -20,6 +20,7 @@ from functools import partial
 from time import perf_counter
 from typing import Final
 
+import attrs
 import trio
 
 from .._errors import (
@@ -48,6 +49,7 @@ from ..wire import (
     ForwardReply,
     GroupMessage,
     NodeAddress,
+    Origin,
     Pulse,
     PulseLine,
     ReplicaFaults,
@@ -56,6 +58,7 @@ from ..wire import (
     SnapshotReply,
     TraceParent,
     decode_piece,
+    store_digest,
 )
 from ._address_book import AddressBook, KnownStores
 from ._clock import NodeClock
@@ -80,6 +83,7 @@ REFUSALS: Final = frozenset(
         "unknown-node",
         "old-incarnation",
         "duplicate-node",
+        "is-duplicate",
         "other-store",
         "version",
         "bad-certificate",
@@ -153,18 +157,28 @@ class Router:
             self._announcer.announce(PeerRefused(peer.node_id, reason))
         return reason
 
-    def known_store(self, peer: NodeId) -> str | None:
-        return self._book.store_of(peer)
+    def origin_for(self, peer: NodeId) -> Origin:
+        known = self._book.store_of(peer)
+        return attrs.evolve(
+            self._fence.origin,
+            receiver_store=store_digest(known) if known else 0,
+            is_duplicate=int(bool(self._duplicates.rejecting)),
+        )
 
     def rejected_by(self, peer: NodeId, code: str) -> None:
+        was_duplicate = bool(self._duplicates.rejecting)
         self._duplicates.rejected_by(peer, code)
         self._fence.rejected_by(peer, code)
+        if self._duplicates.rejecting and not was_duplicate:
+            for each in self._peers:  # some may have accepted this process
+                self._reconnect(each)
 
     def accepted_by(self, peer: Identity) -> None:
-        self._duplicates.accepted_by(peer.node_id)
         self._fence.accepted_by(peer)
 
     def _reason_against(self, peer: Identity) -> str | None:
+        if self._duplicates.rejecting:
+            return f"is-duplicate: this process is a duplicate of node {self._node_id}: stop it"
         # Also accept a group member whose address is not known yet, and a forgotten node that
         # returns. Both announce their address once connected.
         if (
@@ -240,8 +254,11 @@ class Router:
         if node_id not in self._peers:
             return  # the node itself was forgotten
         self._peers.forget(node_id, self._now())
-        # Reconnect, to repeat the handshake. The peer's incoming connections are closed when its
-        # new store connects.
+        # The peer's incoming connections are closed when its new store connects.
+        self._reconnect(node_id)
+
+    def _reconnect(self, node_id: NodeId) -> None:
+        """Close the connections to a peer, to repeat the handshake."""
         self._transport.remove_peer(node_id)
         self._transport.set_address(node_id, *self._book[node_id])
 

@@ -109,8 +109,8 @@ class SnapshotReceiver(Protocol):
 class DialObserver(Protocol):
     """Optional extension of `Receiver`, which takes part in the handshakes that this node dials."""
 
-    def known_store(self, peer: NodeId) -> str | None:
-        """Return the store id that this node expects of `peer`, if any."""
+    def origin_for(self, peer: NodeId) -> Origin:
+        """Return the origin for a hello to `peer`."""
 
     def rejected_by(self, peer: NodeId, code: str) -> None:
         """Note that `peer` has rejected this node."""

@@ -12,7 +12,6 @@ import re
 from collections.abc import Callable
 from functools import partial
 
-import attrs
 import trio
 
 from .._errors import RejectedError, TransportError, WireError
@@ -28,7 +27,6 @@ from ..wire import (
     encode_frame,
     encode_hello,
     encode_welcome,
-    store_digest,
 )
 from ._contract import UNDECIDED, DialObserver, Identity, Receiver
 from ._tls import PeerName, distrust
@@ -105,7 +103,6 @@ async def introduce(
     if mismatch is not None:
         raise RejectedError(mismatch[0], peer, f"rejected by this node: {mismatch[1]}")
     observer = receiver if isinstance(receiver, DialObserver) else None
-    known = observer and observer.known_store(peer)
     hello = Hello(
         cluster_id=me.cluster_id,
         sender=me.node_id,
@@ -114,7 +111,7 @@ async def introduce(
         incarnation=me.incarnation,
         lane=lane,
         settings=me.settings,
-        origin=attrs.evolve(me.origin, receiver_store=store_digest(known) if known else 0),
+        origin=me.origin if observer is None else observer.origin_for(peer),
     )
     try:
         welcome = await greet(stream, hello)

@@ -137,6 +137,8 @@ class Origin:
     """The genesis of that directory."""
     receiver_store: int = 0
     """In a hello, the `store_digest` of the store id that the sender knows for the receiver."""
+    is_duplicate: int = 0
+    """In a hello, 1 if any peer has rejected the sending process as a duplicate."""
 
 
 def store_digest(store_id: str) -> int:

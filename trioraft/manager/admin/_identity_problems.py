@@ -17,6 +17,9 @@ def find_own_rejection(parts: NodeParts) -> Problem | None:
     problems.
     """
     me = parts.node_id
+    if parts.duplicates.rejecting:
+        title = f"This process is a duplicate of node {me}"
+        return Problem("duplicate-node", title, parts.duplicates.why_withdrawn(), is_failure=True)
     if (reason := parts.fence.why_up()) is not None:
         return Problem("fenced", f"Node {me} is not part of the cluster", reason, is_failure=True)
     objections, group = parts.fence.objections, parts.directory.group
@@ -28,26 +31,12 @@ def find_own_rejection(parts: NodeParts) -> Problem | None:
             f" one. If it has lost its disk, reattach that, or {steps}"
         )
         return Problem("lost-disk", f"Node {me} is rejected by its peers", text, is_failure=True)
-    problem = _own_duplicate(parts)
-    return None if problem is None or any(map(parts.peers.is_live, parts.peers)) else problem
-
-
-def _own_duplicate(parts: NodeParts) -> Problem | None:
-    if not (rejecting := parts.duplicates.rejecting()):
-        return None
-    text = (
-        f"it is rejected by {name_nodes(rejecting)}, where another process with the same disk or a"
-        " copy of it came first. Stop the copy. If this is the original, restart it afterwards"
-    )
-    title = f"This process is a duplicate of node {parts.node_id}"
-    return Problem("duplicate-node", title, text, is_failure=True)
+    return None
 
 
 def find_peer_conflicts(parts: NodeParts) -> Iterator[Problem]:
     """Report the peers that this node rejects for their identity, and those that reject it."""
     me, addresses = parts.node_id, parts.book.addresses()
-    if (problem := _own_duplicate(parts)) is not None:
-        yield problem
     for node_id in parts.duplicates.duplicated():
         text = (
             f"the member is at {addresses.get(node_id)}, and the duplicate is rejected. Stop the"

@@ -62,7 +62,9 @@ _REPORTS: Final = frozenset(
 )
 """The methods that can be relayed although they are not about one group."""
 
-_WHILE_FENCED: Final = frozenset({"status", "groups", "group", "group-rankings", "mark-ready"})
+_WHILE_FENCED: Final = frozenset(
+    {"status", "nodes", "groups", "group", "group-rankings", "mark-ready"}
+)
 """The methods with which an operator examines a fenced node, and lifts its fence."""
 
 _STRICT_SECONDS: Final = 10.0
@@ -107,7 +109,7 @@ class NodeService:
     ) -> Any:
         """See `Service.call`."""
         if method not in _WHILE_FENCED:
-            self._parts.fence.check()
+            self._check_identity()
         if method == "join":  # the only method for nodes that are not admitted
             request = arguments[0] if arguments else None
             return await self._parts.join_requests.handle(caller, request)
@@ -146,6 +148,11 @@ class NodeService:
         if method == "tail" and caller.name is not None and self._access.is_restricted(caller.name):
             return [_plans.without_other_groups(row, arguments[0]) for row in await result]
         return await result if inspect.isawaitable(result) else result
+
+    def _check_identity(self) -> None:
+        """Raise if this process is not the member that it claims to be."""
+        self._parts.duplicates.check_own()
+        self._parts.fence.check()
 
     def _permitted(self, caller: Caller, method: str, arguments: Sequence[Any]) -> Method:
         """Return a method, if it exists and the client may call it."""
@@ -260,7 +267,7 @@ class NodeService:
     def _check_ask(self, caller: Caller, request: Ask) -> None:
         """Check that the client may send a request of this kind to its group."""
         key, kind = request.group, request.kind
-        self._parts.fence.check()
+        self._check_identity()
         if caller.node_id is not None:
             self._parts.join_requests.check_member(caller.node_id)
         right = _REQUEST_RIGHTS.get(kind)
