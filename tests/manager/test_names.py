@@ -100,6 +100,24 @@ def test_a_record_never_gets_a_name_from_another_cluster(caplog: pytest.LogCaptu
 
 
 @pytest.mark.usefixtures("virtual_time")
+async def test_a_warning_is_repeated_once_its_group_has_a_name(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level(logging.INFO, "trioraft.storage")
+    async with placing(3) as cluster:
+        log = logging.getLogger("trioraft.storage")
+        log.error("group %d: a test", DIRECTORY + 1)
+        log.info("group %d: a test of routine", DIRECTORY + 1)
+        await trio.sleep(20)
+        await cluster.nodes[1].up.create_group("orders", Jobs)
+        await trio.sleep(40)
+    first, _, repeated = (each for each in caplog.records if "a test" in each.getMessage())
+    assert first.getMessage() == f"group {DIRECTORY + 1}: a test"
+    assert repeated.getMessage().startswith("group 'orders': a test")
+    assert (repeated.name, repeated.levelno) == (first.name, first.levelno)
+
+
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_failing_cluster_shows_no_id(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "trioraft")
     async with placing(3) as cluster:

@@ -16,7 +16,7 @@ from traceback import TracebackException, format_exception
 from typing import Any, Final
 
 from .._errors import printable
-from ._naming import name_in_process, with_names
+from ._naming import name_record
 
 LOGGERS: Final = ("bridge", "client", "node", "storage", "transport", "web")
 """Our loggers below ``trioraft``. Each needs the filter: filters are not inherited."""
@@ -35,7 +35,7 @@ def _escape(record: logging.LogRecord) -> bool:
     # A broken `__str__` must not raise into the caller. The handler will report the same error.
     with suppress(Exception):
         message = record.getMessage()
-        named = with_names(message, name_in_process) if record.name in _OF_NODES else message
+        named = name_record(record, message) if record.name in _OF_NODES else message
         if (escaped := printable(named)) != message:
             record.msg, record.args = escaped, ()
         error = record.exc_info[1] if record.exc_info else None

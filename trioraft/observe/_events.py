@@ -25,7 +25,7 @@ from trio_util import AsyncValue
 from .._errors import explain, repr_of
 from .._types import EntryId, GroupId, Index, NodeId, Term
 from ..core import Role
-from ._naming import NameOf, with_names
+from ._naming import NameOf, repeat_with_names, with_names
 
 
 class GroupEvent:
@@ -635,12 +635,13 @@ class Announcer:
 
     async def log_latest(self) -> None:
         """Periodically log the latest suppressed events, so that the log ends with the current
-        state. Runs until cancelled.
+        state, and the records that lacked a group's name. Runs until cancelled.
         """
         while True:
             await trio.sleep(REPEAT_INTERVAL / 4)
             for repeats in self._events.values():
                 repeats.log_latest()
+            repeat_with_names()
 
     def warn(self, subject: str, text: str, *arguments: object) -> None:
         """Log a warning, at most once a minute for each subject."""

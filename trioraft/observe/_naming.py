@@ -11,10 +11,12 @@ a POSIX shell. The status page relies on both to find the commands in a text.
 
 from __future__ import annotations
 
+import logging
 import re
 import shlex
+from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeAlias
 
 from .._types import DIRECTORY, GroupId
@@ -95,17 +97,46 @@ _nodes: Final[dict[object, tuple[str, NameOf]]] = {}
 """The cluster id and the names of each node in this process."""
 
 
+_nameless: Final = deque[tuple[str, int, str]](maxlen=256)
+"""The logger, level and message of recent warnings and errors with an id that had no name."""
+
+
 @contextmanager
 def names_in_logs(cluster_id: str, name_of: NameOf) -> Iterator[None]:
-    """Let `name_in_process` use a node's names."""
+    """Let log records use a node's names."""
     _nodes[key := object()] = cluster_id, name_of
+    _nameless.clear()  # they may be from another cluster
     try:
         yield
     finally:
         del _nodes[key]
+        _nameless.clear()
 
 
-def name_in_process(group_id: GroupId) -> str | None:
+def name_record(record: logging.LogRecord, message: str) -> str:
+    """Return a record's message with names. Thread-safe."""
+    named = with_names(message, _name_in_process)
+    if record.levelno >= logging.WARNING and with_names(named, lambda _: "any") != named:
+        _nameless.append((record.name, record.levelno, named))
+    return named
+
+
+def repeat_with_names() -> None:
+    """Log warnings and errors again if their groups' names have become known.
+
+    A starting node opens groups, and reports their failures, before it has loaded the directory.
+    That can take long or never end, so those records are not held back.
+    """
+    with suppress(IndexError):  # a node in another thread took the rest
+        for _ in range(len(_nameless)):
+            logger, level, message = waiting = _nameless.popleft()
+            if (named := with_names(message, _name_in_process)) == message:
+                _nameless.append(waiting)
+            else:
+                logging.getLogger(logger).log(level, "%s (logged earlier with an id)", named)
+
+
+def _name_in_process(group_id: GroupId) -> str | None:
     """Return a group's name for a log record, which does not say which node wrote it. Thread-safe.
 
     All clusters use the same ids, so there is no name unless this process's nodes agree.
