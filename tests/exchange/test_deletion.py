@@ -9,6 +9,7 @@ from tests.manager.cluster import eventually, running_cluster, slow
 from trioraft import PlacementConfig, RaftError, step
 from trioraft.group import driver_of
 from trioraft.manager import DIRECTORY, _draining
+from trioraft.manager._manager_base import parts_of
 from trioraft.objects import Counter
 
 from .test_resumption import Alarm, become_idle, restart_all
@@ -110,13 +111,17 @@ async def test_deletion_through_a_replica_that_lacks_the_first_message(virtual_t
 
 async def test_a_plain_group_is_deleted_without_being_opened(virtual_time):
     async with placed() as cluster:
-        await cluster.nodes[1].up.create_group("plain", Counter)
+        plain = await cluster.nodes[1].up.create_group("plain", Counter)
+        sample = await cluster.nodes[1].up.create_group("sample", Counter)
         await trio.sleep(2)
         await become_idle()
         await restart_all(cluster)
-        await cluster.nodes[1].up.delete_group("plain")
+        await cluster.nodes[1].up.delete_group(plain.name)
         await trio.sleep(2)
-        assert [node.up.counters.groups_touched for node in cluster.running()] == [1, 1, 1]
+        for node in cluster.running():
+            # Start-up opens the directory and one group of each class, here the newest.
+            assert node.up.counters.groups_touched == 2
+            assert parts_of(node.up).hosting.opened.keys() == {DIRECTORY, sample.id}
 
 
 async def test_deletion_reports_the_work_that_it_discards(virtual_time, caplog):
