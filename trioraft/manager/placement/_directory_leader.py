@@ -20,7 +20,7 @@ from .._parts import NodeParts
 from ._local import applied_index
 from ._moves import check_remaining, first_moves, start_moves
 from ._plan import Planner
-from ._progress import MOVES_MAX
+from ._progress import MOVES_MAX, why_nothing_moves
 from ._voters import choose_voters
 
 _PLAN_INTERVAL: Final = 1.0
@@ -60,7 +60,7 @@ class DirectoryLeader:
         gone = self._find_gone(live)
         unfit = gone | directory.draining()
         is_in_order = self._choose_members(group, live, unfit, nursery)
-        if 2 * len(live) > len(directory.nodes):
+        if not why_nothing_moves(directory, live):
             await self._move(group, live, gone)
             status = group.status()
             for node_id in unfit - live - status.voters - status.learners:

@@ -59,12 +59,16 @@ def remaining_moves(
 
 
 def why_nothing_moves(directory: Directory, live: Collection[NodeId]) -> str:
-    """Return why the directory's leader starts no move, or an empty string."""
-    if 2 * len(live) > len(directory.nodes):
+    """Return why the directory's leader starts no move, or an empty string.
+
+    Many unreachable nodes suggest a partition, unless the operator has given them up.
+    """
+    missing = directory.nodes.keys() - {*live} - directory.draining()
+    if len(live) > len(missing):
         return ""
     return (
         "nothing moves while half of the nodes or more are unreachable: start"
-        f" {name_nodes(directory.nodes.keys() - {*live})}"
+        f" {name_nodes(missing)}"
     )
 
 

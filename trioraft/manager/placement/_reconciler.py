@@ -15,7 +15,7 @@ Every step is idempotent, so a restarted node or a new leader simply resumes the
 
 1. A replica is removed only if its group confirms that it is no longer a member, or if the group
    was deleted. The directory's desired state alone is not enough.
-2. Nothing moves unless a majority of the nodes is live.
+2. Nothing moves unless a majority of the nodes is live. Drained nodes that are down do not count.
 3. A live node takes part in one move at a time.
 4. A node is replaced once a single directory leader has not heard from it for `replace_after`
    seconds. A group's leader reverts the move if it can still reach the node.
