@@ -64,28 +64,38 @@ class Objection(enum.StrEnum):
     """Its directory was bootstrapped with other voters."""
 
 
-def replacement_steps(node_id: NodeId, *, has_placement: bool, must_join: bool) -> str:
-    """Return the commands that bring back a node that has lost its disk.
+ASK_A_MEMBER: Final = (
+    "If `trioraft status` on a member has other steps, such as `trioraft recover`, follow those"
+    " instead"
+)
+"""An empty node cannot know whether other disks are lost too, or which groups depended on it."""
+
+
+def replacement_steps(*node_ids: NodeId, has_placement: bool, must_join: bool) -> str:
+    """Return the commands that bring back the nodes that have lost their disks.
 
     Args:
-        must_join: it cannot join with the directory that its configuration bootstraps.
+        must_join: they cannot join with the directory that their configuration bootstraps.
     """
-    forget = f"`trioraft forget-store {node_id}`"
+    forget = " and ".join(f"`trioraft forget-store {each}`" for each in node_ids)
+    who, it, verb = name_nodes(node_ids), "it", "is"
+    if len(node_ids) > 1:
+        it, verb = f"each of {who}", "are"
     if not has_placement:
         return (
-            f"take it out of each group with `trioraft change-members`, run {forget}, and add it"
+            f"take {it} out of each group with `trioraft change-members`, run {forget}, and add it"
             " again as a joining member"
         )
     drain, refill = (
-        f"`trioraft rebalance --without {node_id} --wait`",
+        f"`trioraft rebalance --without {','.join(map(str, node_ids))} --wait`",
         "`trioraft rebalance --wait`",
     )
     if must_join:
         return (
-            f"stop it and move its data directory aside, run {drain} and {forget} on a member,"
-            f" start it with --join instead of `nodes` and `directory`, and run {refill}"
+            f"stop {it} and move its data directory aside, run {drain} and {forget} on a member,"
+            f" start {it} with --join instead of `nodes` and `directory`, and run {refill}"
         )
-    return f"run {drain} and {forget} on a member, and {refill} once node {node_id} is ready"
+    return f"run {drain} and {forget} on a member, and {refill} once {who} {verb} ready"
 
 
 def _origin_of(given: NodeContext) -> Origin:
@@ -301,8 +311,7 @@ class Fence:
         return (
             f"node {me} rejects clients, because {self.describe(self._binding)}. If another process"
             f" runs as node {me}, stop this one. If it has lost its disk, reattach that, or"
-            f" {steps}. If most disks are lost, stop the empty nodes and run `trioraft recover` on"
-            " a survivor (docs/backup.md). If this node's cluster is the one to keep, stop"
+            f" {steps}. {ASK_A_MEMBER}. If this node's cluster is the one to keep, stop"
             f" {name_nodes(sorted(self._binding))} and run `trioraft mark-ready` here"
         )
 

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import shlex
+from collections.abc import Iterator, Sequence
+from typing import Final
 
 from ..._errors import name_nodes
 from ..._types import NodeId
 from ...group import driver_of
-from .._fence import Objection, replacement_steps
+from .._fence import ASK_A_MEMBER, Objection, replacement_steps
 from .._parts import NodeParts
 from ._cluster_problems import Problem
+
+_NAMED: Final = 5
+"""The number of groups that one piece of advice names."""
 
 
 def find_own_rejection(parts: NodeParts) -> Problem | None:
@@ -28,7 +33,7 @@ def find_own_rejection(parts: NodeParts) -> Problem | None:
         steps = replacement_steps(me, has_placement=True, must_join=False)
         text = (
             f"{parts.fence.describe(objections)}. If another process runs as node {me}, stop this"
-            f" one. If it has lost its disk, reattach that, or {steps}"
+            f" one. If it has lost its disk, reattach that, or {steps}. {ASK_A_MEMBER}"
         )
         return Problem("lost-disk", f"Node {me} is rejected by its peers", text, is_failure=True)
     return None
@@ -43,20 +48,15 @@ def find_peer_conflicts(parts: NodeParts) -> Iterator[Problem]:
             " duplicate: this node's log has the address that it connects from"
         )
         yield Problem("duplicate-node", f"A second process runs as node {node_id}", text)
-    for node_id in parts.duplicates.with_other_store():
-        text = (
-            f"it is rejected (wrong-store). Reattach its original disk, or {_steps(parts, node_id)}"
-        )
-        yield Problem(
-            "lost-disk", f"Node {node_id} has lost its disk", text, _needs_recovery(parts)
-        )
+    if empty := parts.duplicates.with_other_store():
+        yield _lost_disks(parts, empty)
     if objections := parts.fence.objections:
         text = (
             f"{parts.fence.describe(objections)}. If the rest of the cluster works with node {me},"
             f" stop {name_nodes(sorted(objections))}: see `trioraft status` there"
         )
         if Objection.STORE in objections.values():
-            text += f". If the disk of node {me} was replaced, {_steps(parts, me)}"
+            text += f". If the disk of node {me} was replaced, {_steps(parts, [me])}"
         elif Objection.RECOVERED in objections.values():
             text += (
                 f". If that recovery or restore left node {me} out, stop it, move its data"
@@ -66,24 +66,56 @@ def find_peer_conflicts(parts: NodeParts) -> Iterator[Problem]:
         yield Problem("disputed", f"A peer disputes that node {me} is a member", text)
 
 
-def _needs_recovery(parts: NodeParts) -> bool:
-    """Return whether the directory's majority needs a node that has lost its disk."""
+def _lost_disks(parts: NodeParts, empty: Sequence[NodeId]) -> Problem:
+    """Report all nodes with lost disks together, because the steps for one depend on the others."""
+    if len(empty) == 1:
+        title = f"Node {empty[0]} has lost its disk"
+        text = "it is rejected (wrong-store). Reattach its original disk"
+    else:
+        title = f"{name_nodes(empty).capitalize()} have lost their disks"
+        text = "they are rejected (wrong-store). Reattach their original disks"
+    stranded, gone = _groups_on(parts, empty)
+    if stranded:
+        more = f" and {len(stranded) - 1:,} more have" if stranded[1:] else " has"
+        steps = (
+            "stop all nodes and run `trioraft recover` with the data directories of all survivors"
+            f" (docs/backup.md), because {stranded[0]}{more} no majority otherwise"
+        )
+    elif gone:
+        deletions = (
+            f"give up the last copy of {name!r} with `trioraft delete-group {shlex.quote(name)}"
+            " --yes`"
+            for name in gone[:_NAMED]
+        )
+        steps = f"{', '.join(deletions)}, and check the status again"
+    else:
+        steps = _steps(parts, empty)
+    return Problem("lost-disk", title, f"{text}, or {steps}", is_failure=bool(stranded or gone))
+
+
+def _groups_on(parts: NodeParts, empty: Sequence[NodeId]) -> tuple[list[str], list[str]]:
+    """Return the labels of the groups that have only a minority without the `empty` nodes, and the
+    names of those that have no replica.
+    """
+    stranded, gone, lost = list[str](), list[str](), frozenset(empty)
     if parts.directory.group is None:
-        return False
+        return stranded, gone
     status = parts.directory.group.status()
-    empty = status.voters.intersection(parts.duplicates.with_other_store())
-    return bool(empty) and status.leader is None and 2 * len(empty) >= len(status.voters)
+    if status.leader is None and 2 * len(status.voters & lost) >= len(status.voters) > 0:
+        stranded.append("the group directory")
+    for _, group in sorted(parts.census.lost.items()):
+        if lost.issuperset(group.nodes):
+            gone.append(group.name)
+        elif 2 * len(lost.intersection(group.nodes)) >= len(group.nodes):
+            stranded.append(f"group {group.name!r}")
+    return stranded, gone
 
 
-def _steps(parts: NodeParts, node_id: NodeId) -> str:
+def _steps(parts: NodeParts, node_ids: Sequence[NodeId]) -> str:
     group = parts.directory.group
     if group is None:
-        return replacement_steps(node_id, has_placement=False, must_join=False)
-    if _needs_recovery(parts):
-        return (
-            "stop the empty nodes and run `trioraft recover` on this one (docs/backup.md), because"
-            " the group directory has no majority without them"
-        )
+        return replacement_steps(*node_ids, has_placement=False, must_join=False)
     # An empty node that is the only initial voter elects itself.
-    is_alone = driver_of(group).core.configuration.founders == {node_id}
-    return replacement_steps(node_id, has_placement=True, must_join=group.key.is_drawn or is_alone)
+    is_alone = any(driver_of(group).core.configuration.founders == {each} for each in node_ids)
+    must_join = group.key.is_drawn or is_alone
+    return replacement_steps(*node_ids, has_placement=True, must_join=must_join)

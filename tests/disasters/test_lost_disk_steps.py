@@ -1,0 +1,52 @@
+"""The steps that the status gives for lost disks depend on what the groups have left."""
+
+from __future__ import annotations
+
+import trio
+
+from tests.manager.cluster import eventually
+from tests.manager.placement.test_placement import Jobs, directory_of, placing
+from tests.manager.test_duplicates import problems
+from tests.manager.test_fence import lose_disks
+from trioraft.manager import why_not_ready
+
+
+async def test_half_of_the_nodes_can_be_drained_while_they_are_down(virtual_time: None) -> None:
+    async with placing(4) as cluster:
+        one = cluster.nodes[1].up
+        assert (await one.create_group("jobs", Jobs)).nodes == (1, 2, 3)
+        await cluster.crash(3, 4)
+        await trio.sleep(5)
+        await one.rebalance(without=[3, 4])
+        await eventually(lambda: directory_of(cluster.nodes[1]).nodes.keys() == {1, 2})
+        assert (await one.find_group("jobs")).nodes == (1, 2)
+
+
+async def test_a_group_without_a_majority_needs_a_recovery(virtual_time: None) -> None:
+    async with placing(5) as cluster:
+        await cluster.nodes[1].up.create_group("early", Jobs)
+        assert {4, 5} < {*(await cluster.nodes[1].up.create_group("jobs", Jobs)).nodes}
+        await lose_disks(cluster, 4, 5)
+        await trio.sleep(10)
+        kind, text = next(iter(problems(cluster, 1).items()))
+        assert kind == "lost-disk"
+        assert "`trioraft recover`" in text
+        assert "group 'jobs'" in text
+        assert "rebalance" not in text
+        assert "`trioraft status` on a member" in (why_not_ready(cluster.nodes[4].up) or "")
+
+
+async def test_all_empty_nodes_are_drained_together_once_their_own_groups_are_given_up(
+    virtual_time: None,
+) -> None:
+    async with placing(4) as cluster:
+        one = cluster.nodes[1].up
+        await one.create_group("jobs", Jobs)
+        assert (await one.create_group("my cache", Jobs, replicas=1)).nodes == (4,)
+        await lose_disks(cluster, 3, 4)
+        await trio.sleep(10)
+        assert "`trioraft delete-group 'my cache' --yes`" in problems(cluster, 1)["lost-disk"]
+        await one.delete_group("my cache")
+        text = problems(cluster, 1)["lost-disk"]
+        assert "`trioraft rebalance --without 3,4 --wait`" in text
+        assert "`trioraft forget-store 3` and `trioraft forget-store 4`" in text
