@@ -153,6 +153,7 @@ from ._snapshot_file import (
     SnapshotEncoder as SnapshotEncoder,
     SnapshotManifest as SnapshotManifest,
     SnapshotRenewal as SnapshotRenewal,
+    UnsupportedSnapshotError as UnsupportedSnapshotError,
     default_compression as default_compression,
     read_manifest as read_manifest,
 )

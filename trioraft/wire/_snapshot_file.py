@@ -187,6 +187,10 @@ class SnapshotBytesError(Exception):
         super().__init__(text)
 
 
+class UnsupportedSnapshotError(SnapshotBytesError):
+    """A snapshot file is intact, but needs a later release or a package that is not installed."""
+
+
 @attrs.frozen(kw_only=True)
 class SnapshotManifest:
     """A snapshot's metadata."""
@@ -367,7 +371,7 @@ def open_trailer(data: bytes, start: int) -> int:
 
 def check_version(version: int, start: int) -> None:
     if version != SNAPSHOT_VERSION:
-        raise SnapshotBytesError(
+        raise UnsupportedSnapshotError(
             start,
             f"written by a later version of trioraft: format version {version}; this one reads"
             f" version {SNAPSHOT_VERSION}",
@@ -618,14 +622,14 @@ class SnapshotDecoder:
         group_id, incarnation, term, index, compression = _HEADER.unpack_from(part)
         self._group, self._at = GroupKey(group_id, incarnation), EntryId(term, index)
         if compression >= len(COMPRESSIONS):
-            raise SnapshotBytesError(
+            raise UnsupportedSnapshotError(
                 0, f"compression number {compression} is not known to this version of trioraft"
             )
         self._compression = COMPRESSIONS[compression]
         try:
             self._decompress = open_decompressor(self._compression)
         except ConfigError as error:
-            raise SnapshotBytesError(0, str(error)) from None
+            raise UnsupportedSnapshotError(0, str(error)) from None
         self._hash.update(part)
         self._expect_section()
         return []

@@ -378,6 +378,7 @@ class _Records(Iterator[Any]):
             decoder.finish()
         except SnapshotBytesError as error:
             self.failure = CorruptSnapshotError(file.path, error.offset, str(error))
+            self.failure.__cause__ = error
             raise self.failure from error
         except BaseException as error:
             self.failure = error
