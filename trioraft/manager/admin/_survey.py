@@ -56,6 +56,7 @@ class Replica(NamedTuple):
     applied_index: Index = 0
     voters: Sequence[NodeId] = ()
     outgoing: Sequence[NodeId] = ()
+    learners: Sequence[NodeId] = ()
 
 
 @attrs.frozen
@@ -189,6 +190,7 @@ def _describe(parts: NodeParts, group_id: GroupId) -> Replica:
         applied,
         sorted(configuration.voters),
         sorted(configuration.outgoing),
+        sorted(configuration.learners),
     )
 
 
