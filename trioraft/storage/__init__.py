@@ -35,7 +35,7 @@ The modules, in reading order:
    `_snapshot_files`: the files in a group's directory.
 5. `_cleaner`: reclaims space. `_node_directory`, `_base_dir`: the lock and ``node.toml``.
    `_idle_file`, `_resume_markers`: which groups a node opens when it starts. `_replay_file`: which
-   commands raised.
+   commands raised. `_set_aside`: the files and the journal of repairs.
 6. `_disk`, `_disk_thread`, `_disk_wrappers`: all file operations.
 7. `_file_storage`, `_memory`: the other two storages, and the simulated disk.
 8. `_legacy`: migration from an earlier format. `offline`: inspection and forced recovery.
@@ -78,7 +78,16 @@ from ._memory import (
     SimulatedMount as SimulatedMount,
 )
 from ._replay_file import ReplayFile as ReplayFile, Run as Run
-from ._wal import DirectoryStorage as DirectoryStorage, WalStorage as WalStorage
+from ._set_aside import (
+    REMEMBERED_SECONDS as REMEMBERED_SECONDS,
+    Repair as Repair,
+    SetAside as SetAside,
+)
+from ._wal import (
+    DirectoryStorage as DirectoryStorage,
+    WalStorage as WalStorage,
+    set_aside_of as set_aside_of,
+)
 
 if _typing.TYPE_CHECKING:
     from .offline._copies import (

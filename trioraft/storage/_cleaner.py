@@ -19,6 +19,8 @@ Rules:
   moves.
 * While any group is corrupt, no log file or directory is removed and nothing is moved, because
   those files may be the group's last copy.
+* The log files of a repaired replica are moved aside instead of removed, and without waiting for
+  newer files to fill (`Cleaner.set_aside`).
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from typing import NamedTuple
 import attrs
 import trio
 
-from .._errors import InvariantError, RaftError, StorageError
+from .._errors import CorruptLogError, InvariantError, RaftError, StorageError
 from .._types import GroupId, GroupKey, Index
 from ..core import Entry
 from ._committer import Committer, SyncPoint, settle
@@ -44,6 +46,7 @@ from ._log_file import LogFile
 from ._metadata_index import MetadataIndex
 from ._read_pacer import ReadPacer
 from ._segment import encode_rewritten, encode_segment_file
+from ._set_aside import move_file
 
 SEGMENT_FILE_BYTES_MIN = 1 << 20
 """A smaller move is extended with subsequent entries from newer log files, up to this size. This
@@ -232,6 +235,9 @@ class EntryMover:
         """Totals since startup."""
         self.in_flight: set[GroupId] = set()
         """Groups with a move that is not durable yet."""
+        self.unreadable: dict[GroupId, tuple[GroupMetadata, CorruptLogError]] = {}
+        """The replicas whose entries could not be moved because they are corrupt."""
+        self.on_unreadable: Callable[[GroupId], None] = lambda _: None
         self._in_flight_bytes = 0
         # Moves not yet submitted to the log: the group's metadata, and the segment to submit.
         self._unsubmitted: list[tuple[GroupMetadata, bytes]] = []
@@ -241,15 +247,18 @@ class EntryMover:
         self._to_move: list[GroupId] = []
         self._has_moved = False
 
-    def begin(self) -> bool:
+    def begin(self, *, is_urgent: bool = False) -> bool:
         """Return whether to move entries out of the oldest file now. False during a backoff."""
         if not self.backoff.may_try():
             return False
         self._has_moved = True
-        oldest, *newer = self._metadata_index.files.numbers
-        if oldest != self._file:
+        if self._metadata_index.has_corruption:
+            return False
+        files = self._metadata_index.files
+        if (oldest := files.first_to_empty()) != self._file:
             self._file, self._rewritten, self._to_move = oldest, 0, []
-        return len(newer) >= NEWER_FILES_MIN and not self._metadata_index.has_corruption
+        newer = len(files.numbers) - files.numbers.index(oldest) - 1
+        return newer >= (1 if is_urgent else NEWER_FILES_MIN)
 
     async def move(self) -> bool:
         """Move entries of one group. Return False if there is nothing to move, or if earlier moves
@@ -284,9 +293,9 @@ class EntryMover:
         if self.in_flight or self.backoff.error is not None or not self._has_moved:
             return False
         self._has_moved = False
-        self._to_move = (
-            [] if self._oldest.is_unused() else self._metadata_index.files.groups_in(self._file)
-        )
+        files = self._metadata_index.files
+        is_unused = self._file == files.numbers[0] and self._oldest.is_unused()
+        self._to_move = [] if is_unused else files.groups_in(self._file)
         return bool(self._to_move)
 
     async def _move_next(self, group_id: GroupId) -> None:
@@ -312,6 +321,9 @@ class EntryMover:
         except RaftError as error:
             if self._is_current(metadata):
                 self.backoff.note(error)
+                if isinstance(error, CorruptLogError):
+                    self.unreadable[group_id] = metadata, error
+                    self.on_unreadable(group_id)
 
     async def _write_or_rewrite(self, metadata: GroupMetadata, key: GroupKey, move: Move) -> None:
         """Write a segment file, or rewrite the entries if that fails. One broken group directory
@@ -474,6 +486,8 @@ class Cleaner:
         )
         self._removing = Backoff()
         self._files_removed = 0
+        self._aside_until, self._aside_folder = 0, ""
+        self._is_rolling = False
 
     # -- notifications (non-blocking) --------------------------------------------------------------
 
@@ -485,6 +499,25 @@ class Cleaner:
         """Schedule the removal of a group's obsolete files, once a compaction is durable."""
         self._to_prune[group_id] = None
         self._wake.set()
+
+    def set_aside(self, until: int, folder: str) -> None:
+        """Move the log files up to number `until` into `folder`, as soon as no group needs them."""
+        self._aside_until, self._aside_folder = until, folder
+        self._wake.set()
+
+    @property
+    def is_setting_aside(self) -> bool:
+        numbers = self._metadata_index.files.numbers
+        return bool(numbers) and numbers[0] <= self._aside_until
+
+    def report_unreadable(self, callback: Callable[[GroupId], None]) -> None:
+        """Call `callback` whenever a group's entries turn out to be corrupt."""
+        self._mover.on_unreadable = callback
+
+    def unreadable(self, group_id: GroupId) -> CorruptLogError | None:
+        """Return the corruption that was found in the entries of a group's current replica."""
+        metadata, error = self._mover.unreadable.get(group_id, (None, None))
+        return error if metadata is self._metadata_index.by_group.get(group_id) else None
 
     def statistics(self) -> CleanerStatistics:
         error = self._mover.backoff.error or self._removing.error or self._mover.fallback_error
@@ -523,9 +556,27 @@ class Cleaner:
             await self._remove_directories()
         await self._prune_groups()
         await self._remove_files()
-        if self._mover.begin():
+        if self._mover.begin(is_urgent=self.is_setting_aside and self._has_new_file()):
             while await self._mover.move():
                 await self._prune_groups()
+
+    def _has_new_file(self) -> bool:
+        """Return whether recovery could start from the newest file, and that is not to be set
+        aside. If not, start such a file when possible.
+        """
+        index = self._metadata_index
+        newest = index.files.numbers[-1]
+        if newest > self._aside_until and index.files.is_complete(newest):
+            return True
+        if not (self._is_rolling or index.has_corruption or self._committer.failure):
+            self._is_rolling = self._log.is_finished = True
+            group_id = next(iter(index.by_group), 0)
+            self._committer.submit(group_id, b"", sync_point=SyncPoint(on_end=self._rolled))
+        return False
+
+    def _rolled(self) -> None:
+        self._is_rolling = False
+        self._wake.set()
 
     async def _remove_directories(self) -> None:
         """Remove the directories of removed groups."""
@@ -572,7 +623,10 @@ class Cleaner:
             try:
                 await settle(self._log, self._metadata_index, self._committer)
                 with translated(path):
-                    await self._disk.remove(path)
+                    if removable[0] <= self._aside_until:
+                        await move_file(self._disk, path, self._aside_folder)
+                    else:
+                        await self._disk.remove(path)
                     await self._disk.sync_directory(self._log.directory)
             except StorageError as error:
                 self._removing.note(error)
@@ -580,3 +634,5 @@ class Cleaner:
             self._metadata_index.files.remove(removable[0])
             self._reader.forget(removable[0])
             self._files_removed += 1
+            if not self.is_setting_aside:
+                self._metadata_index.forget_released()

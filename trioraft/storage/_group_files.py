@@ -102,6 +102,11 @@ class GroupDirectories:
         """Removed groups whose directories may still exist."""
         return list(self._leftovers)
 
+    @property
+    def unknown(self) -> list[GroupId]:
+        """The groups that have a directory, but no record in the log."""
+        return sorted(self._unknown)
+
     def find_leftovers(self, names: Iterable[str], groups: Mapping[GroupId, bool]) -> None:
         """At startup, find the directories that an earlier process left behind.
 

@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import posixpath
 from collections.abc import Callable, Collection, Iterator, Mapping, Set as AbstractSet
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from .._errors import CorruptLogError, GroupExistsError, StorageError
@@ -190,6 +191,15 @@ class LogFiles:
     def set_complete(self, number: int) -> None:
         self._complete.add(number)
 
+    def first_to_empty(self) -> int:
+        """Return the oldest file, or a later one that can only be removed together with it because
+        its checkpoint is incomplete.
+        """
+        for number, following in pairwise(self.numbers[:-1]):
+            if self.is_complete(following) or self.groups_in(number):
+                return number
+        return self.numbers[max(0, len(self.numbers) - 2)]
+
     def unneeded(self) -> list[int]:
         """Return the longest prefix of the files that recovery does not need."""
         count = 0
@@ -230,6 +240,10 @@ class MetadataIndex:
         self.corruption: CorruptLogError | None = None
         """Corruption that may have affected any group. While this is set, a group can be created
         only if its tombstone is later in the log than the corruption.
+        """
+        self.is_released = False
+        """Whether every group that `corruption` may have affected has a later tombstone, so that
+        the corrupt files may leave the log. Until they have, a restart finds them again.
         """
         self.checkpoint_cache = CheckpointCache(self.by_group)
         """The encoded metadata for the next checkpoint."""
@@ -278,7 +292,7 @@ class MetadataIndex:
         """Whether any group is corrupt. If so, no file may be removed, because it may contain that
         group's records.
         """
-        return self.corruption is not None or bool(self._failed)
+        return (self.corruption is not None and not self.is_released) or bool(self._failed)
 
     def may_create(self, group_id: GroupId) -> bool:
         """Return False if a corrupt part of the log may contain a vote of this group. A later
@@ -286,6 +300,11 @@ class MetadataIndex:
         """
         metadata = self.by_group.get(group_id)
         return self.corruption is None or (metadata is not None and metadata.is_repaired)
+
+    def forget_released(self) -> None:
+        """Record that the files that were corrupt have left the log."""
+        if self.is_released:
+            self.corruption, self.is_released, self.skips_unknown = None, False, False
 
     def fail_all(self, error: CorruptLogError) -> None:
         """Mark all groups as corrupt, including unknown ones that may have been in the unreadable

@@ -59,6 +59,7 @@ from ._recovery import Recovery, recover
 from ._replay_file import REPLAY_FILE_NAME, ReplayFile, read_records
 from ._resume_markers import RESUME_DIRECTORY, read_markers, write_markers
 from ._segment import encode_group, encode_tombstone
+from ._set_aside import JOURNAL_NAME, MACHINE_DIRECTORY, SetAside
 
 
 class WriteAheadLog:
@@ -304,11 +305,6 @@ class _Recovered(Mapping[GroupId, RecoveredGroup]):
         return len(self._by_group)
 
 
-MACHINE_DIRECTORY: Final = "databases"
-"""Contains a subdirectory for each group whose state machine keeps files in the node's directory.
-"""
-
-
 class DirectoryStorage(MultiRaftStorage):
     """The base class for storages in one directory, with a lock and a ``node.toml``.
 
@@ -341,6 +337,7 @@ class DirectoryStorage(MultiRaftStorage):
         # The logs by group id. The key None is the shared log.
         self._logs: dict[GroupId | None, WriteAheadLog] = {}
         self._nursery: trio.Nursery | None = None
+        self._set_aside = SetAside(self._disk, self.config.base_dir, self._logs)
 
     def machine_directory(self, group_id: GroupId) -> str | None:
         # State machines always use the real file system, so offer no directory on a simulated disk.
@@ -411,6 +408,9 @@ class DirectoryStorage(MultiRaftStorage):
         self._idle_file = IdleFile(base_dir, lambda: self.recovered)
         if IDLE_FILE_NAME in names:
             await self._idle_file.read(self._disk)
+        self._set_aside = SetAside(self._disk, base_dir, self._logs)
+        if JOURNAL_NAME in names:
+            await self._set_aside.read()
         self.replay_file = ReplayFile(
             base_dir,
             await read_records(self._disk, base_dir) if REPLAY_FILE_NAME in names else {},
@@ -451,6 +451,7 @@ class DirectoryStorage(MultiRaftStorage):
             await self._node_directory.record_log_ends({only: end}, disk)
 
         log = self._logs[only] = self._new_log(recovery, record_end=record_end, only=only)
+        self._set_aside.attach(only, log)
         if self._nursery is not None:
             log.start(self._nursery)
         return log
@@ -594,6 +595,11 @@ class DirectoryStorage(MultiRaftStorage):
     def sync_method(self) -> str:
         self._shared()
         return self._writer.sync_method
+
+
+def set_aside_of(storage: MultiRaftStorage) -> SetAside | None:
+    """Return the repair journal of an open storage, or None if it is a custom one."""
+    return storage._set_aside if isinstance(storage, DirectoryStorage) else None
 
 
 class WalStorage(DirectoryStorage):

@@ -46,6 +46,7 @@ from .._disk import Disk
 from .._folder import Folder
 from .._idle_file import is_idle
 from .._node_directory import UNFINISHED
+from .._set_aside import SET_ASIDE
 from .._wal import DirectoryStorage
 from ._copies import (
     PIECE_BYTES,
@@ -56,8 +57,6 @@ from ._copies import (
     verify,
 )
 
-SET_ASIDE: Final = "set-aside"
-"""The folder for the replicas that a recovery has replaced. Nothing reads or removes it."""
 COPIES: Final = "copies"
 COPIES_BYTES_MAX: Final = 64 << 20
 """Groups are copied into one file until it reaches this size. So small groups share syncs, and the
