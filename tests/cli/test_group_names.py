@@ -49,7 +49,7 @@ ONLINE = {
     "sql": ["books", "SELECT 1"],
     "delete-group": ["users", "--yes"],
 }
-OTHERS = {"backup", "restore", "inspect", "recover"}
+OTHERS = {"backup", "restore", "inspect", "recover", "repair"}
 
 
 def test_every_group_argument_accepts_a_name_and_is_tested_below() -> None:
@@ -68,6 +68,7 @@ def test_commands_resolve_names(tmp_path: Path) -> None:
             ran = nodes.run(command, *words)
             # A busy host may cause a warning, or make a transfer time out.
             assert ran.code <= (command in {"explain", "transfer"}), (command, ran)
+        assert "'kv' on node 1 is not corrupt" in nodes.run("repair", "kv").err
         assert nodes.run("create-group", "late", "Map").code == 0
         alone = nodes.run("create-group", "alone", "Map", "--replicas=1")
         assert re.fullmatch(r"group alone is on node \d\n", alone.out), alone.err

@@ -254,6 +254,11 @@ class PlacementConfig:
     leaders per node. Set it on all nodes.
     """
 
+    auto_repair: bool = attrs.field(default=True, validator=truth)
+    """Whether this node rebuilds its corrupt replicas of named groups from a healthy majority.
+    Without it, they wait for ``trioraft repair``.
+    """
+
 
 MachineFactory: TypeAlias = Callable[[GroupId], StateMachine]
 """Creates a group's state machine. It is called on the event loop when the group is first needed,

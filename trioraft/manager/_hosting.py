@@ -77,6 +77,8 @@ class Hosting:
         self._unusable: dict[GroupId, Exception] = {}
         # The error of a caller's last attempt to open each group. Callers may retry.
         self._rejected: dict[GroupId, Exception] = {}
+        self.on_failure: Callable[[GroupId], None] = lambda _: None
+        """Called when a group has stopped with an error, or could not be opened."""
         self._awaits_replay = given.config.ready_after_replay
         self.startup: Startup  # set by `begin`, as is `checker`
         self.checker: StateChecker
@@ -213,6 +215,7 @@ class Hosting:
                 self._rejected[group_id] = error
                 self.startup.not_opened(group_id, error)
                 self._host.doubt(group_id)
+                self.on_failure(group_id)
             raise
 
     def failure_of(self, group_id: GroupId) -> BaseException | None:

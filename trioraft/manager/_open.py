@@ -78,6 +78,8 @@ from .admin._usage import GroupUsage
 from .courier import Couriers
 from .placement._local import LocalDirectory
 from .placement._placement import Placement
+from .repair._book import RepairBook
+from .repair._repairer import Repairer
 from .service import NodeService
 
 if TYPE_CHECKING:
@@ -213,6 +215,7 @@ class NodeRuntime:
             hosting=self._hosting,
             replicas=replicas,
             directory=self._directory,
+            repairs=RepairBook(given, self._hosting),
             duplicates=self._duplicates,
             fence=self._fence,
             joiner=self.joiner,
@@ -223,6 +226,7 @@ class NodeRuntime:
             certificates=self._certificates,
         )
         placement = None if given.placement is None else Placement(parts, given.placement)
+        self.repairer = Repairer(parts, None if placement is None else placement.restart)
         operations = Operations(parts, placement)
         service = NodeService(operations, given.clients)
         operations.begin(service)
@@ -455,6 +459,7 @@ async def open_manager(
                     await runtime.joiner.start(groups)
                     if placement is not None:
                         await manager.placement.start(groups)
+                    groups.start_soon(runtime.repairer.run)
                     try:
                         yield manager
                     except BaseException as error:  # noqa: BLE001, ASYNC103  # re-raised below

@@ -6,8 +6,8 @@ or replica number cannot come back by mistake. `Hosting` then runs the group.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-from contextlib import nullcontext
+from collections.abc import AsyncIterator, Collection, Iterable
+from contextlib import asynccontextmanager, nullcontext
 from typing import cast
 
 import trio
@@ -27,7 +27,7 @@ from ..client import PLACED_IDS
 from ..core import Configuration, GroupConfig
 from ..group import Driver, RaftGroup, defines
 from ..objects import ReplicatedDatabase
-from ..storage import EVERY_NUMBER, GroupRecord, MultiRaftStorage, RecoveredGroup
+from ..storage import EVERY_NUMBER, GroupRecord, MultiRaftStorage, RecoveredGroup, set_aside_of
 from ._hosting import Hosting, check_machine
 from ._lease_promise import LeasePromise
 from ._peers import Peers
@@ -106,6 +106,8 @@ class LocalReplicas:
         if self._hosting.is_stopping:
             raise GroupStoppedError(group_id, RaftError(f"node {self._node_id} is stopping"))
         key = GroupKey(group_id, incarnation)
+        if self._was_rebuilt(key):
+            voters = None  # the application keeps passing the initial members
         if group_id in self._hosting.reserved:
             raise GroupExistsError(
                 f"group {group_id} is already being opened or removed on node {self._node_id}"
@@ -187,15 +189,39 @@ class LocalReplicas:
             )
         key = removed_key(found, incarnation)
         check_replica(found, replica)
+        async with self.stopped(group_id):
+            await self._storage.remove_group(key, replica)
+            await self._hosting.remove_files(group_id)
+
+    @asynccontextmanager
+    async def stopped(self, group_id: GroupId) -> AsyncIterator[None]:
+        """Stop a replica, and keep it from opening while the block removes it from the storage."""
+        group = self._hosting.opened.get(group_id)
         with self._hosting.reserve(group_id):
             if group is not None:
                 await group.stop()
             elif (opening := self._opening.get(group_id)) is not None:
                 opening[0].cancel()
                 await opening[1].wait()
-            await self._storage.remove_group(key, replica)
-            await self._hosting.remove_files(group_id)
+            yield
         self._hosting.forget(group, group_id)
+
+    async def join(self, key: GroupKey) -> None:
+        """Create an empty replica of a numbered group, unless there is one, without opening it."""
+        if (
+            self._hosting.key_of(key.group_id) is None
+            and key.group_id not in self._hosting.reserved
+        ):
+            with self._hosting.reserve(key.group_id):
+                await self._open_or_create(key, None)
+
+    def _was_rebuilt(self, key: GroupKey) -> bool:
+        """Return whether a repair has replaced the replica with one that joins."""
+        files, found = set_aside_of(self._storage), self._storage.recovered.get(key.group_id)
+        if files is None or found is None or not files.repairs:
+            return False
+        has_joined = found.record is not None and not found.record.configuration.voters
+        return (has_joined or found.tombstone == key) and files.has_rebuilt(key.group_id)
 
     def _voters(self, found: RecoveredGroup, group: Driver | None) -> frozenset[NodeId]:
         if group is not None:

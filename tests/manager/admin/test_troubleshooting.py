@@ -236,7 +236,7 @@ async def test_replace_a_corrupt_replica(virtual_time: None) -> None:
 
 async def test_replace_a_corrupt_placed_replica(virtual_time: None) -> None:
     """Replace a corrupt replica of a named group, and then one of the group directory."""
-    settings = trioraft.PlacementConfig(objects=[Counter], directory=[1, 2, 3])
+    settings = trioraft.PlacementConfig(objects=[Counter], directory=[1, 2, 3], auto_repair=False)
     async with cluster_of(Counter, lazy=True, groups=0, placement=lambda _: settings) as cluster:
         manager = cluster.nodes[1].up
         placed = await manager.create_group("counter", Counter)

@@ -27,6 +27,7 @@ from ._parts import (
     Commands,
     add_client_command,
     add_command,
+    add_online,
     add_optional,
     connection_options,
     group_filter,
@@ -38,6 +39,7 @@ def add_commands(commands: Commands) -> None:
     _add_restore(commands)
     _add_inspect(commands)
     _add_fsck(commands)
+    _add_repair(commands)
     _add_recover(commands)
     _add_settle_commands(commands)
     _add_dead_letters(commands)
@@ -160,6 +162,30 @@ def _add_fsck(commands: Commands) -> None:
         nargs="+",
         type=path_text,
         help="data directories from one cluster",
+    )
+
+
+def _add_repair(commands: Commands) -> None:
+    text = "rebuild a running node's corrupt replicas from the other nodes"
+    parser = add_online(commands, "repair", "_repair:repair", text)
+    parser.add_argument(
+        "groups",
+        type=id_or_name,
+        nargs="*",
+        metavar="GROUP",
+        help="a group's id or name (default: all corrupt replicas on the node)",
+    )
+    parser.add_argument(
+        "--abandon",
+        action="store_true",
+        help="set a corrupt replica aside although it is the group's last one",
+    )
+    parser.add_argument(
+        "--timeout",
+        type=timeout,
+        default=60.0,
+        metavar="SECONDS",
+        help="how long to follow the repair, which continues afterwards (default: 60)",
     )
 
 

@@ -13,6 +13,7 @@ gets a new target, because the group has moved on meanwhile.
   operator overrides it.
 - A replica that is *unreadable*, because of a disk fault, does not indicate bad code. It keeps the
   node unready only while the group has a majority, which the next restart could take away.
+- A replica that is being rebuilt counts as unreadable until it has caught up.
 - A group that gets no target, because it has no quorum or is never opened, is awaited only for a
   limited time. Otherwise it could block the release that repairs it.
 - A new replica has no log and sends no request. Its target is the first commit index that it
@@ -73,6 +74,7 @@ class Startup(Instrument):
         """The groups that keep the node unready, because they failed to open or to replay."""
         self._unreadable: dict[GroupId, bool] = {}
         """Whether each unreadable replica keeps the node unready."""
+        self._rebuilding = set[GroupId]()
         self._majority_at: dict[GroupId, int] = {}
         self._has_unreadable = trio.Event()
         self._deadlines = deque[tuple[int, GroupId, Index]]()
@@ -95,8 +97,7 @@ class Startup(Instrument):
     # --- events -----------------------------------------------------------------------------------
 
     def opened(self, group: Driver) -> None:
-        self.stopped.discard(group.id)
-        self._unreadable.pop(group.id, None)
+        self._forget_failure(group.id)
         if not self._is_over:
             self._targets[group.id] = _UNKNOWN if group.core.log.last_index else _NEW
             self._moved_at = self._woken_at = self._host.now()
@@ -114,14 +115,30 @@ class Startup(Instrument):
 
     def removed(self, group_id: GroupId) -> None:
         self._targets.pop(group_id, None)
-        self.stopped.discard(group_id)
-        self._unreadable.pop(group_id, None)
+        self._forget_failure(group_id)
         self._host.doubt(group_id)  # the directory may still count on this replica
+
+    def _forget_failure(self, group_id: GroupId) -> None:
+        self.stopped.discard(group_id)
+        if group_id not in self._rebuilding:
+            self._unreadable.pop(group_id, None)
+
+    def rebuilding(self, group_id: GroupId) -> None:
+        """Count a replica as unreadable until `rebuilt`, although it is removed and reopened."""
+        self._rebuilding.add(group_id)
+        if group_id not in self._unreadable:
+            self._add_unreadable(group_id)
+
+    def rebuilt(self, group_id: GroupId) -> None:
+        self._rebuilding.discard(group_id)
+        self._unreadable.pop(group_id, None)
 
     def on_event(self, event: Event) -> None:
         if isinstance(event, PeerLiveness) and event.live:
             self._moved_at = self._woken_at = self._host.now()
             self._met_at = min(self._met_at, self._moved_at)
+        elif isinstance(event, GroupFailed):
+            self._hosting.on_failure(event.group_id)
         if not isinstance(event, RoleChanged | GroupFailed) or event.group_id not in self._targets:
             return
         group = self._hosting.opened[event.group_id]
@@ -159,6 +176,9 @@ class Startup(Instrument):
         if not self._is_over:
             self._unreadable[group_id], self._majority_at[group_id] = True, self._host.now()
             self._has_unreadable.set()
+
+    def is_rebuilding(self, group_id: GroupId) -> bool:
+        return group_id in self._rebuilding
 
     async def wait_for_unreadable(self) -> list[GroupId]:
         """Return the groups of the unreadable replicas, once there are any during startup."""
@@ -249,7 +269,10 @@ class Startup(Instrument):
         if self._is_over:
             return None
         if (group_id := self.unreadable) is not None:
-            return f"the replica of group {group_id} cannot be read from disk: see the status"
+            state = (
+                "is being rebuilt" if self.is_rebuilding(group_id) else "cannot be read from disk"
+            )
+            return f"the replica of group {group_id} {state}: see the status"
         reason = self._why_not_replayed() or self._why_not_opened()
         self._is_over = reason is None
         return reason

@@ -43,6 +43,7 @@ class DirectoryLeader:
     ) -> None:
         self._config, self._local, self._log_failure = config, parts.directory, log_failure
         self._me: Final = parts.node_id
+        self._releasing = parts.repairs.releasing
         self._is_changing = False
         """Whether this node is currently changing the directory's membership."""
         self._silent_since = dict[NodeId, float]()
@@ -122,7 +123,7 @@ class DirectoryLeader:
         is_current = voters == status.voters and learners == status.learners
         if is_current and not status.outgoing:
             return True
-        if not self._is_changing:
+        if not self._is_changing and group.id not in self._releasing:
             self._is_changing = True
             nursery.start_soon(self._change_directory, group, voters, learners)
         return False

@@ -53,6 +53,10 @@ class Placement:
         """See `Reconciler.start`."""
         await self._reconciler.start(nursery)
 
+    async def restart(self) -> None:
+        """See `Reconciler.restart`."""
+        await self._reconciler.restart()
+
     async def create(self, name: str, kind: type[StateMachine] | str, replicas: int) -> PlacedGroup:
         """See `MultiRaftManager.create_group`."""
         class_name = kind if isinstance(kind, str) else self._class_name(kind)

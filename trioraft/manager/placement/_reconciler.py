@@ -81,6 +81,8 @@ class Reconciler:
         self._repeats = Repeats(trio.lowlevel.current_clock().current_time)
         self._leader = DirectoryLeader(parts, config, self._log_failure)
         self._nursery: trio.Nursery | None = None
+        self._task = trio.CancelScope(), trio.Lock()
+        """What cancels the task, and the lock that it holds while it runs."""
         self._in_flight = set[GroupId]()
         """Groups whose membership this node is currently changing."""
 
@@ -105,10 +107,26 @@ class Reconciler:
         founders = self._config.directory if begins else None
         found = storage.recovered.get(DIRECTORY)
         key = (found and found.tombstone) or GroupKey(DIRECTORY)
+        if self._parts.repairs.corruption(DIRECTORY) is not None:
+            return  # the corrupt log may hold a replica
         self._local.group = await self._replicas.open_placed(key, DIRECTORY_CLASS, founders)
         nursery.start_soon(self._run, self._local.group)
 
+    async def restart(self) -> None:
+        """End the task, and start it with a new directory replica, after a repair."""
+        scope, running = self._task
+        scope.cancel()
+        async with running:
+            self._task = trio.CancelScope(), trio.Lock()
+        await self.start(self._parts.nursery)
+
     async def _run(self, group: RaftGroup) -> None:
+        scope, running = self._task
+        with scope:
+            async with running:
+                await self._serve_replicas(group)
+
+    async def _serve_replicas(self, group: RaftGroup) -> None:
         while (key := await self._serve(group)) is not None:
             try:
                 await self._replicas.remove(DIRECTORY, force=True)  # it never received any data
@@ -280,7 +298,8 @@ class Reconciler:
             row = directory.groups[group_id]
             if not row["has_begun"]:
                 self._campaign(group_id, row)
-            if group_id not in self._in_flight and self._leads(group_id):
+            is_taken = group_id in self._in_flight or group_id in self._parts.repairs.releasing
+            if not is_taken and self._leads(group_id):
                 self._in_flight.add(group_id)
                 cast(trio.Nursery, self._nursery).start_soon(self._settle, group_id, row, change)
         if done:
@@ -312,12 +331,15 @@ class Reconciler:
         """Open or remove the local replica to match the directory. Return whether it now does."""
         found = self._storage.recovered.get(group_id)
         is_here = found is not None and found.tombstone is None
+        repairs = self._parts.repairs
+        if repairs.is_removing(group_id) or (row is not None and repairs.claims(group_id)):
+            return False
         if row is None:
             if is_here:
                 await self._replicas.remove(group_id, force=True)
             return True
         if self._me not in row["nodes"]:
-            if is_here and not await self._is_removed(group_id):
+            if is_here and (not await self._is_removed(group_id) or repairs.claims(group_id)):
                 return False
             if is_here:
                 await self._replicas.remove(group_id, force=True)

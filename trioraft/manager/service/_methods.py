@@ -21,6 +21,8 @@ from ..admin._report import group_rankings, group_report, node_report
 from ..admin._stopping import ok_to_stop
 from ..admin._survey import replica_states
 from ..courier import deliver
+from ..repair._leader import readmit_replica, release_replica
+from ..repair._requests import repair_progress, request_repair
 from . import _backup, _doubts, _groups, _letters, _named, _nodes, _objects, _reads
 
 
@@ -64,6 +66,10 @@ METHODS: Final[dict[str, Method]] = {
     "mark-ready": Method(Operations.mark_ready, "operate", takes_operations=True),
     "ok-to-stop": Method(ok_to_stop, "read"),
     "replica-states": Method(replica_states, "read", is_for_nodes=True),
+    "repair": Method(request_repair, "operate"),
+    "repair-progress": Method(repair_progress, "read"),
+    "release-replica": Method(release_replica, "operate", of_group=True, is_for_nodes=True),
+    "readmit-replica": Method(readmit_replica, "operate", of_group=True, is_for_nodes=True),
     "admit": Method(lambda parts, node: parts.join_requests.admit(node), "operate"),
     "cancel-admission": Method(lambda parts, node: parts.join_requests.cancel(node), "operate"),
     "waiting-nodes": Method(lambda parts: dict(parts.join_requests.waiting()), "read"),
