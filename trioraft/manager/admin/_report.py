@@ -32,6 +32,7 @@ from ...replicated import Replicated
 from .._certificates import warning_period
 from .._parts import NodeParts
 from .._peers import PeerStatus
+from ..repair._problems import find_rebuilt, find_repairs
 from ._cluster_problems import (
     Problem,
     describe_loss,
@@ -85,7 +86,10 @@ def node_report(parts: NodeParts) -> Report:
         "is_well": not problems,
         "headline": problems[0] if problems else _healthy_headline(parts, peers),
         "problems": problems,
-        "notes": [each | {"severity": "note"} for each in _worded(find_notes(parts))],
+        "notes": [
+            each | {"severity": "note"}
+            for each in _worded([*find_notes(parts), *find_rebuilt(parts)])
+        ],
         "nodes": _nodes(parts, peers),
         "groups": {
             "open": len(hosting.opened),
@@ -367,6 +371,7 @@ def _problems(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Iterator[Rep
         )
         yield _problem("alone", title, text, is_failure=True)
     yield from _worded(find_lost_groups(parts))
+    yield from _worded(find_repairs(parts))
     yield from _group_problems(parts, "groups-stuck")
     if stopped := parts.hosting.startup.stopped:
         text = (
@@ -377,8 +382,8 @@ def _problems(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Iterator[Rep
         yield _problem("not-ready", f"Node {me} is not ready", text, is_failure=True)
     elif (unreadable := parts.hosting.startup.unreadable) is not None:
         text = (
-            f"its replica of group {parts.directory.name_of(unreadable) or unreadable!r} cannot be"
-            " read from disk, so /health/ready fails: repair the group before you stop another"
+            f"its replica of group {parts.directory.name_of(unreadable) or unreadable!r} could not"
+            " be read from disk, so /health/ready fails until it is rebuilt: do not stop another"
             " node (docs/troubleshooting.md). To continue without it, run `trioraft mark-ready`"
         )
         yield _problem("not-ready", f"Node {me} is not ready", text, is_failure=True)
