@@ -69,6 +69,8 @@ class Duplicates:
         self._me = given.node_id
         self.rejecting: Final = set[NodeId]()
         """The peers that have rejected this process as a duplicate."""
+        self._superseded = dict[NodeId, Millis]()
+        """When each peer last rejected this process because it has seen a later one."""
 
     def check(self, peer: Identity) -> str | None:
         """Return the reason to reject a process that has the expected store id, or None."""
@@ -140,6 +142,8 @@ class Duplicates:
     def rejected_by(self, peer: NodeId, code: str) -> None:
         if code == "duplicate-node":
             self.rejecting.add(peer)
+        elif code == "old-incarnation":
+            self._superseded[peer] = self._now()
         elif code == "other-store":  # a rejection does not reveal the store id
             self.note_other_store(Identity("", peer, NO_STORE, 0))
 
@@ -152,6 +156,21 @@ class Duplicates:
             " disk or a copy of it came first. Stop the copy. If this is the original, the copy may"
             " have voted in its place: stop both, and replace the node as if it had lost its disk"
             " (docs/troubleshooting.md)"
+        )
+
+    def why_superseded(self) -> str | None:
+        """Return the cause and the next steps if peers have seen a later process of this node."""
+        peers = [
+            peer
+            for peer, at in self._superseded.items()
+            if self._now() - at < RECENT and not self._peers.is_live(peer)
+        ]
+        if not peers:
+            return None
+        return (
+            f"it is rejected by {name_nodes(peers)} (old-incarnation), because another process has"
+            " run with the same disk or a copy of it, and may have voted in its place: stop both,"
+            " and replace the node as if it had lost its disk (docs/troubleshooting.md)"
         )
 
     def check_own(self) -> None:

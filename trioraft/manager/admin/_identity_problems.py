@@ -27,6 +27,9 @@ def find_own_rejection(parts: NodeParts) -> Problem | None:
         return Problem("duplicate-node", title, parts.duplicates.why_withdrawn(), is_failure=True)
     if (reason := parts.fence.why_up()) is not None:
         return Problem("fenced", f"Node {me} is not part of the cluster", reason, is_failure=True)
+    if (reason := parts.duplicates.why_superseded()) is not None:
+        title = f"Another process has run as node {me}"
+        return Problem("duplicate-node", title, reason, is_failure=True)
     objections, group = parts.fence.objections, parts.directory.group
     if Objection.STORE in objections.values() and group is not None and not group.status().voters:
         # It is not an initial voter, so it has bootstrapped nothing, and cannot register.
