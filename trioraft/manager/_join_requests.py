@@ -29,9 +29,11 @@ from .._errors import (
 )
 from .._types import DIRECTORY, NodeId
 from ..group import RaftGroup, driver_of
-from ..transport import Caller, check_distinct
+from ..transport import Caller, Identity, check_distinct
+from ..wire import NO_STORE
 from ._address_book import AddressBook, KnownStores, checked_address, is_local
 from ._config import NodeContext
+from ._duplicates import Duplicates
 from ._fence import replacement_steps
 from ._peers import Peers
 from ._replicas import LocalReplicas
@@ -71,6 +73,7 @@ class JoinRequests:
         *,
         book: AddressBook,
         stores: KnownStores,
+        duplicates: Duplicates,
         peers: Peers,
         replicas: LocalReplicas,
         joiner: Joiner,
@@ -79,6 +82,7 @@ class JoinRequests:
         self._given, self._me = given, given.node_id
         self._book, self._peers, self._replicas, self._joiner = book, peers, replicas, joiner
         self._stores, self._by_certificate = stores, by_certificate
+        self._duplicates = duplicates
         self._waiting = dict[NodeId, _Waiting]()
 
     def waiting(self) -> dict[NodeId, str]:
@@ -206,6 +210,8 @@ class JoinRequests:
         else:  # it has not connected yet, or its disk was replaced
             is_same = known == address or directory.admitted.get(node_id, "") == store_id
         if not is_same and known == address and not self._peers.is_live(node_id):
+            # It exits before any handshake, so the status would show it as merely down.
+            self._duplicates.note_other_store(Identity("", node_id, NO_STORE, 0))
             steps = replacement_steps(node_id, has_placement=True, must_join=True)
             raise ConfigError(
                 f"the id {node_id} is in use by the node at {known}, with another disk. If this"

@@ -190,6 +190,7 @@ class NodeRuntime:
             given,
             book=self._book,
             stores=self._stores,
+            duplicates=self._duplicates,
             peers=self._peers,
             replicas=replicas,
             joiner=self.joiner,
