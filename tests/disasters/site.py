@@ -8,7 +8,7 @@ import random
 import re
 import shlex
 from collections.abc import AsyncIterator, Collection
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +22,7 @@ from trioraft.cli._main import _parser
 from trioraft.cli._output import CommandError
 
 CALM = trioraft.MultiRaftConfig(heartbeat_interval=0.5, election_timeout=2.5, forward_timeout=5)
+COPY = 100
 
 
 class Journal(trioraft.Replicated):
@@ -38,43 +39,82 @@ def address_of(node_id: int) -> str:
     return f"node-{node_id}:1"
 
 
+class _CopyTransport(trioraft.MemoryTransport):
+    """Dials as the node that it was copied from, and listens at another address."""
+
+    @property  # type: ignore[override]
+    def node_id(self) -> int:
+        return self._number
+
+    @node_id.setter
+    def node_id(self, node_id: int) -> None:
+        self._number = COPY + node_id
+
+
 class Site:
-    """Node N keeps its data in ``dN`` under the working directory."""
+    """Node N keeps its data in ``dN`` under the working directory. Process ``COPY + N`` is a second
+    process with its id, and has a directory and an address under that number.
+    """
 
     def __init__(self, nursery: trio.Nursery, count: int, rng: random.Random) -> None:
-        self.rng, self.node_ids = rng, range(1, count + 1)
+        self.rng, self.node_ids, self.cluster_id = rng, range(1, count + 1), "site"
         self.network = trioraft.MemoryNetwork()
         self.up: dict[int, trioraft.MultiRaftManager] = {}
+        self.joining = set[int]()
+        """The nodes that start with ``--join``."""
         self.ids: dict[str, int] = {}
         self.acknowledged: dict[str, list[int]] = {}
-        self._nursery, self._lines = nursery, 0
-        self._stops: dict[int, tuple[trio.Event, trio.Event]] = {}
+        self._nursery, self._lines, self._parser = nursery, 0, _parser()
+        self._stops: dict[int, tuple[trio.Event, trio.Event, trio.CancelScope]] = {}
 
     async def start(self, node_ids: Collection[int]) -> None:
         for node_id in node_ids:
             await self._nursery.start(self._run, node_id)
 
-    async def _run(self, node_id: int, task_status: Any) -> None:
-        stop, stopped = self._stops[node_id] = trio.Event(), trio.Event()
-        async with trioraft.open_manager(
-            node_id=node_id,
-            cluster_id="site",
-            storage=trioraft.WalStorage(trioraft.StorageConfig(base_dir=f"d{node_id}")),
-            transport=trioraft.MemoryTransport(self.network),
-            addresses={each: address_of(each) for each in self.node_ids},
-            config=CALM,
-            placement=trioraft.PlacementConfig(objects=[Journal], directory=[1, 2, 3]),
-        ) as self.up[node_id]:
-            task_status.started()
-            await stop.wait()
-        del self.up[node_id]
+    async def try_start(self, node_ids: Collection[int]) -> None:
+        """Start nodes, of which those with ``--join`` exit if the members reject their disk."""
+        for node_id in node_ids:
+            try:
+                await self.start([node_id])
+            except* trioraft.ConfigError as errors:
+                assert node_id in self.joining
+                self.note(f"node {node_id} exits: {errors.exceptions[0]}")
+
+    async def _run(self, number: int, task_status: Any) -> None:
+        stop, stopped, scope = trio.Event(), trio.Event(), trio.CancelScope()
+        node_id = number % COPY
+        addresses = {each: address_of(each) for each in self.node_ids}
+        joins = node_id in self.joining
+        transport = _CopyTransport if number > COPY else trioraft.MemoryTransport
+        with scope:
+            async with trioraft.open_manager(
+                node_id=node_id,
+                cluster_id=self.cluster_id,
+                storage=trioraft.WalStorage(trioraft.StorageConfig(base_dir=f"d{number}")),
+                transport=transport(self.network),
+                addresses={node_id: addresses[node_id]} if joins else addresses,
+                join=[*addresses.values()] if joins else None,
+                config=CALM,
+                placement=trioraft.PlacementConfig(
+                    objects=[Journal], directory=[] if joins else [1, 2, 3]
+                ),
+            ) as self.up[number]:
+                self._stops[number] = stop, stopped, scope
+                task_status.started()
+                await stop.wait()
+        del self.up[number]
         stopped.set()
 
-    async def stop(self, node_ids: Collection[int]) -> None:
-        events = [self._stops.pop(node_id) for node_id in node_ids if node_id in self._stops]
-        for stop, _ in events:
-            stop.set()
-        for _, stopped in events:
+    async def stop(self, node_ids: Collection[int], *, crash: bool = False) -> None:
+        """Stop nodes at the same moment. A crash skips the final snapshots."""
+        events = {each: self._stops.pop(each) for each in node_ids if each in self._stops}
+        for node_id, (stop, _, scope) in events.items():
+            if crash:
+                self.network.kill(node_id)
+                scope.cancel()
+            else:
+                stop.set()
+        for _, stopped, _ in events.values():
             await stopped.wait()
 
     def any(self) -> trioraft.MultiRaftManager:
@@ -85,11 +125,14 @@ class Site:
         self.acknowledged[name] = []
         await self.write(name)
 
+    def connect(self, addresses: list[str]) -> AbstractAsyncContextManager[Any]:
+        return trioraft.connect(addresses, cluster_id=self.cluster_id, network=self.network)
+
     async def write(self, name: str) -> list[int]:
         """Add a line through a client, and return the lines before it."""
         self._lines += 1
         addresses = [address_of(node_id) for node_id in self.up]
-        async with trioraft.connect(addresses, cluster_id="site", network=self.network) as cluster:
+        async with self.connect(addresses) as cluster:
             lines: list[int] = await (await cluster.find_group(name, Journal)).add(self._lines)
         self.acknowledged[name].append(lines[-1])
         return lines[:-1]
@@ -118,20 +161,32 @@ class Site:
                 await trio.sleep(1)
                 calm = calm + 1 if all(map(is_settled, self.up.values())) else 0
 
-    async def run(self, line: str) -> Ran:
+    async def run(self, line: str, at: int | None = None) -> Ran:
         """Run a command line, without its first word, in this event loop."""
-        words = shlex.split(line)
-        if words[0] not in ("recover", "fsck"):
-            words += ["--node", address_of(min(self.up)), "--insecure", "--cluster", "site"]
-        options, out = _parser().parse_args(words), io.StringIO()
+        words, out, err = shlex.split(line), io.StringIO(), io.StringIO()
+        options = self._parser.parse_args(words)
+        if "insecure" in options and self.up:
+            at = at or min(self.up)
+            words += ["--node", address_of(at), "--insecure", "--cluster", self.cluster_id]
+            options = self._parser.parse_args(words)
         options.arguments = words
-        with contextlib.redirect_stdout(out):
-            try:
-                ran = Ran(await options.run(options), out.getvalue(), "")
-            except (CommandError, trioraft.RaftError) as error:
-                ran = Ran(getattr(error, "code", 1), out.getvalue(), str(error))
-        print(f"$ trioraft {line} -> {ran.code}\n{ran.out}{ran.err}")  # shown if the test fails
-        return ran
+        self.note(f"{f'node {at}' if at else ''}$ trioraft {line}")
+        try:
+            with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
+                code = await options.run(options)
+        except (CommandError, trioraft.RaftError) as error:
+            code = getattr(error, "code", 1)
+            err.write(str(error))
+        finally:
+            shown = out.getvalue().partition("\n\n")[0] if "status" in words else out.getvalue()
+            print(f"{shown}{err.getvalue()}".rstrip())
+        if code:
+            print(f"exit code {code}")
+        return Ran(code, out.getvalue(), err.getvalue())
+
+    def note(self, text: str) -> None:
+        """Add to the transcript, which pytest shows if the test fails."""
+        print(f"[{trio.current_time():6.1f}] {text}")
 
     async def follow(self, output: str) -> None:
         """Carry out the numbered steps that a command has printed."""
@@ -176,4 +231,4 @@ async def open_site(
             await site.start(site.node_ids)
             await site.settle()
             yield site
-            await site.stop(site.node_ids)
+            await site.stop([*site.up])

@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+import random
+import shutil
+from pathlib import Path
+
+import pytest
 import trio
 
+from tests.disasters.site import COPY, open_site
 from tests.manager.cluster import eventually
 from tests.manager.placement.test_placement import Jobs, directory_of, placing
 from tests.manager.test_duplicates import problems
@@ -50,3 +56,32 @@ async def test_all_empty_nodes_are_drained_together_once_their_own_groups_are_gi
         text = problems(cluster, 1)["lost-disk"]
         assert "`trioraft rebalance --without 3,4 --wait`" in text
         assert "`trioraft forget-store 3` and `trioraft forget-store 4`" in text
+
+
+async def test_a_node_that_a_copy_has_superseded_does_not_blame_the_network(
+    virtual_time: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with open_site(tmp_path, monkeypatch, 3, random.Random(1)) as site:
+        await site.stop([3])
+        shutil.copytree("d3", f"d{COPY + 3}")
+        await site.start([COPY + 3])
+        await trio.sleep(1)
+        await site.stop([COPY + 3])
+        await site.start([3])
+        await trio.sleep(6)
+        ran = await site.run("status", 3)
+        assert "Another process has run as node 3" in ran.out
+        assert "network" not in ran.out
+
+
+async def test_members_report_the_lost_disk_of_a_node_that_cannot_join(
+    virtual_time: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with open_site(tmp_path, monkeypatch, 3, random.Random(1)) as site:
+        await site.stop([3])
+        shutil.rmtree("d3")
+        await trio.sleep(4)
+        site.joining.add(3)
+        await site.try_start([3])
+        assert 3 not in site.up
+        assert "Node 3 has lost its disk" in (await site.run("status", 1)).out

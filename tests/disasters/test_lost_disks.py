@@ -1,35 +1,21 @@
-"""Nodes lose their disks, and the operator follows the output of ``trioraft recover``.
-
-A disaster is a function that harms a `Site`, repairs it as an operator would, and calls `check`.
-``TRIORAFT_DISASTERS=100`` runs that many seeds of each one in `DISASTERS`.
-"""
+"""Nodes lose their disks, and the operator follows the output of ``trioraft recover``."""
 
 from __future__ import annotations
 
-import os
 import random
 import re
 import shutil
 from collections.abc import Collection, Mapping
-from functools import partial
 from pathlib import Path
-from typing import Any
-from unittest.mock import patch
 
 import pytest
 import trio
 
-from tests.clocks import run_virtual
+from tests.disasters.operator import ALONE, recover
 from tests.disasters.site import Site, open_site
 from trioraft._types import DIRECTORY
-from trioraft.storage import Renewal
 
 Holders = Mapping[str, Collection[int]]
-ALONE = "--as-only-voter --yes"
-
-
-class InterruptedRunError(Exception):
-    pass
 
 
 async def holders_of(site: Site) -> dict[str, Collection[int]]:
@@ -44,48 +30,6 @@ async def lose(site: Site, lost: Collection[int]) -> list[int]:
     for node_id in lost:
         shutil.rmtree(f"d{node_id}")
     return [node_id for node_id in site.node_ids if node_id not in lost]
-
-
-async def interrupted(site: Site, line: str) -> None:
-    """Run a recovery, and end it after a random step if it has that many."""
-    name = site.rng.choice(["recover", "set_aside", "forget_stores", "_apply"])
-    step, left = getattr(Renewal, name), site.rng.randint(1, 3)
-
-    async def failing(*arguments: Any, **options: Any) -> Any:
-        nonlocal left
-        left -= 1
-        if not left:
-            raise InterruptedRunError
-        return await step(*arguments, **options)
-
-    with patch.object(Renewal, name, failing):
-        try:
-            await site.run(line)
-        except InterruptedRunError:
-            print(f"interrupted before {name}")
-
-
-async def recover(site: Site, survivors: list[int], *, has_one_host: bool) -> None:
-    """Recover with interruptions and repetitions, and follow the steps."""
-    site.rng.shuffle(survivors)
-    if has_one_host:
-        lines = [f"recover {' '.join(f'd{each}' for each in survivors)} {ALONE}"]
-    else:
-        for each in survivors:
-            assert (await site.run(f"recover d{each} --survey {each}.survey")).code == 0
-        files = " ".join(f"{each}.survey" for each in survivors)
-        lines = [f"recover d{each} {files} {ALONE}" for each in survivors]
-    for line in lines:
-        if site.rng.random() < 0.5:
-            await interrupted(site, line)
-        for _ in range(site.rng.randint(1, 2)):
-            ran = await site.run(line)
-            assert (ran.code, ran.err) == (0 if "Next:" in ran.out else 1, "")
-    if "Next:" in ran.out:
-        await site.follow(ran.out)
-        assert site.up.keys() == {*site.node_ids}
-    else:
-        await site.start(survivors)
 
 
 async def check(site: Site, holders: Holders, lost: Collection[int], behind: Holders) -> None:
@@ -151,19 +95,12 @@ async def lost_disks(site: Site) -> None:
     await check(site, holders, lost, behind)
 
 
-DISASTERS = [lost_disks]
-
-
-@pytest.mark.parametrize("number", range(int(os.environ.get("TRIORAFT_DISASTERS", "2"))))
-@pytest.mark.parametrize("disaster", DISASTERS)
-def test_a_random_disaster(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, disaster: Any, number: int
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_survivor_has_missed_changes_of_the_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    async def main(rng: random.Random) -> None:
-        async with open_site(tmp_path, monkeypatch, 3 + (number + 2) % 4, rng) as site:
-            await disaster(site)
-
-    run_virtual(number, partial(main, random.Random(number)))
+    async with open_site(tmp_path, monkeypatch, 3 + (seed + 2) % 4, random.Random(seed)) as site:
+        await lost_disks(site)
 
 
 @pytest.mark.usefixtures("virtual_time")

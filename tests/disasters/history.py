@@ -1,0 +1,66 @@
+"""Clients that keep writing to a `Site`, and check each result against what was acknowledged."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Collection
+
+import trio
+
+import trioraft
+from tests.disasters.site import Journal, Site, address_of
+
+
+class History:
+    """A write returns the whole journal, so every acknowledgement is also a check."""
+
+    def __init__(self, site: Site) -> None:
+        self.site = site
+        self.required: dict[str, dict[int, float]] = {}
+        """Per group that must serve, the lines that it must have, and when each was written."""
+        self._sent: dict[int, str] = {}
+        self._lines = itertools.count(1)
+
+    async def create(self, name: str, replicas: int) -> None:
+        group = await self.site.any().create_group(name, Journal, replicas=replicas)
+        self.site.note(f"group {name} is created on {group.nodes}")
+        self.required[name] = {}
+        await self.write(name)
+
+    def excuse(self, name: str, since: float) -> None:
+        """Allow a group to lose the writes from `since` until now."""
+        self.required[name] = {line: at for line, at in self.required[name].items() if at < since}
+
+    async def write(self, name: str, through: Collection[int] = ()) -> None:
+        """Add a line through a new client, which tries the processes in a random order."""
+        site, line = self.site, next(self._lines)
+        numbers = site.rng.sample(sorted(through or site.up), len(through or site.up))
+        required, self._sent[line] = self.required[name], name
+        before = [*required]
+        with trio.fail_after(60):
+            async with site.connect([*map(address_of, numbers)]) as cluster:
+                found = await (await cluster.find_group(name, Journal)).add(line)
+        if self.required.get(name) is not required:
+            return  # a disaster has struck meanwhile
+        assert not (lost := {*before}.difference(found)), f"{name} has lost the lines {lost}"
+        assert len({*found}) == len(found), f"{name} has a line twice: {found}"
+        assert {self._sent[each] for each in found} == {name}, f"{name} has foreign lines: {found}"
+        required[line] = trio.current_time()
+
+    async def write_all(self, names: Collection[str]) -> None:
+        for name in names:
+            try:
+                await self.write(name)
+            except (trio.TooSlowError, trioraft.RaftError) as error:
+                raise AssertionError(f"group {name} does not serve") from error
+
+    async def keep_writing(self) -> None:
+        """Write to random groups through any process, whether or not they can serve."""
+        while True:
+            await trio.sleep(self.site.rng.uniform(0.5, 4))
+            if self.site.up and self.required:
+                with trio.move_on_after(4):
+                    try:
+                        await self.write(self.site.rng.choice([*self.required]))
+                    except trioraft.RaftError:
+                        continue

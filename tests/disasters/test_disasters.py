@@ -1,0 +1,162 @@
+"""A seed picks a cluster and a sequence of disasters, and an `Operator` repairs each one.
+
+Clients write throughout. A group whose majority survives must keep every acknowledged write, and a
+group with any surviving replica must serve again, with the writes that had reached it.
+``--seeds 100`` runs that many seeds, and a failure shows its seed and the operator's transcript.
+"""
+
+from __future__ import annotations
+
+import random
+import re
+import shutil
+from collections.abc import Collection
+from pathlib import Path
+
+import attrs
+import pytest
+import trio
+
+from tests.disasters.history import History
+from tests.disasters.operator import Operator
+from tests.disasters.site import COPY, Site, open_site
+from trioraft._types import DIRECTORY
+
+
+@attrs.define
+class Scene:
+    site: Site
+    history: History
+    operator: Operator
+
+    async def holders(self) -> dict[str, set[int]]:
+        return {group.name: {*group.nodes} for group in await self.site.any().list_groups()}
+
+    async def serving(self, without: Collection[int]) -> list[str]:
+        """Return the groups that have a majority without some nodes."""
+        holders = await self.holders()
+        return [name for name in self.history.required if has_majority(holders[name], without)]
+
+    async def stop(self, node_ids: Collection[int]) -> None:
+        crash = self.site.rng.random() < 0.6
+        self.site.note(f"nodes {sorted(node_ids)} {'crash' if crash else 'stop'}")
+        await self.site.stop(node_ids, crash=crash)
+
+
+def has_majority(voters: Collection[int], without: Collection[int]) -> bool:
+    return 2 * len({*voters}.difference(without)) > len(voters)
+
+
+async def lost_disks(scene: Scene, count: int) -> None:
+    """Disks are lost, maybe while one node is behind. Their nodes may return empty."""
+    site, history, rng = scene.site, scene.history, scene.site.rng
+    holders, lost = await scene.holders(), {*rng.sample(site.node_ids, count)}
+    voters = site.any().get_group(DIRECTORY).status().voters
+    lagging, lags_since = {rng.choice(site.node_ids)}, trio.current_time()
+    if rng.random() < 0.5:
+        await scene.stop(lagging)
+        await history.write_all(await scene.serving(lagging))
+    serving = [name for name in history.required if has_majority(holders[name], lost)]
+    await scene.stop(lost)
+    site.note(f"DISASTER: nodes {sorted(lost)} lose their disks. The groups were on {holders}")
+    for node_id in lost:
+        shutil.rmtree(f"d{node_id}")
+    scene.operator.lost |= lost
+    for name in [*history.required]:
+        if holders[name] <= lost:
+            del history.required[name]
+        elif name not in serving:
+            is_behind = holders[name] - lost == lagging
+            history.excuse(name, (lags_since if is_behind else trio.current_time()) - 1)
+    returning = [each for each in sorted(lost) if rng.random() < 0.6]
+    starting = [*(lagging - lost - site.up.keys()), *returning]
+    rng.shuffle(starting)
+    site.note(f"nodes {starting} start")
+    await site.try_start(starting)
+    if has_majority(voters, lost):
+        await history.write_all(serving)
+
+
+async def one_lost_disk(scene: Scene) -> None:
+    await lost_disks(scene, 1)
+
+
+async def several_lost_disks(scene: Scene) -> None:
+    await lost_disks(scene, scene.site.rng.randint(2, len(scene.site.node_ids) - 1))
+
+
+async def restored_backup(scene: Scene) -> None:
+    """All disks are lost after a backup. The new cluster may have another size."""
+    site, history, rng = scene.site, scene.history, scene.site.rng
+    await trio.sleep(0.01)  # virtual time may not have passed since the last write
+    began, file = trio.current_time(), f"{rng.getrandbits(32):x}.backup"
+    assert (await site.run(f"backup {file}", rng.choice(site.node_ids))).code == 0
+    await history.write_all([*history.required])
+    await scene.stop(site.node_ids)
+    site.note("DISASTER: all nodes lose their disks")
+    for node_id in site.node_ids:
+        shutil.rmtree(f"d{node_id}")
+    for name in history.required:
+        history.excuse(name, began)
+    if rng.random() < 0.5:
+        site.node_ids = range(1, rng.randint(3, 6) + 1)
+    site.joining.clear()
+    ran = await site.run(f"restore {file} --into {' '.join(f'{n}=d{n}' for n in site.node_ids)}")
+    assert ran.code == 0
+    [site.cluster_id] = re.findall(r"Start each node .* cluster_id='(.*)'", ran.out)
+    await site.start([int(each) for each in re.findall(r"(?m)^d\d+: node (\d+) ", ran.out)])
+
+
+async def running_copy(scene: Scene) -> None:
+    """A copy of a node's directory starts beside the original. Then any node may restart."""
+    site, history, rng = scene.site, scene.history, scene.site.rng
+    original = rng.choice(site.node_ids)
+    shutil.rmtree(f"d{COPY + original}", ignore_errors=True)
+    shutil.copytree(f"d{original}", f"d{COPY + original}")
+    await history.write_all([*history.required])
+    site.note(f"DISASTER: a copy of node {original} starts")
+    await site.start([COPY + original])
+    await trio.sleep(rng.uniform(0, 8))
+    await history.write_all([*history.required])
+    if rng.random() < 0.4:
+        await scene.stop(restarted := [rng.choice(site.node_ids)])
+        await trio.sleep(rng.uniform(0, 4))
+        await site.start(restarted)
+
+
+DISASTERS = [one_lost_disk, several_lost_disks, several_lost_disks, restored_backup, running_copy]
+
+
+async def check(scene: Scene) -> None:
+    """Check that the nodes are one cluster, in which each group serves with all its replicas."""
+    site, history = scene.site, scene.history
+    assert site.up.keys() == {*site.node_ids}
+    await history.write_all([*history.required])
+    await site.settle()
+    groups = await site.any().list_groups()
+    assert {group.name for group in groups} == history.required.keys()
+    for group in groups:
+        assert len(group.nodes) == min(group.replicas, len(site.node_ids)), group
+        for node_id in group.nodes:
+            assert site.up[node_id].get_group(group.id).status().voters == {*group.nodes}, group
+
+
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_cluster_survives_random_disasters(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    rng = random.Random(seed)
+    count, disasters = rng.randint(3, 6), rng.choices(DISASTERS, k=rng.randint(2, 3))
+    async with open_site(tmp_path, monkeypatch, count, rng) as site, trio.open_nursery() as clients:
+        scene = Scene(site, History(site), Operator(site))
+        site.note(f"seed {seed}: {count} nodes, {[each.__name__ for each in disasters]}")
+        for name in "abc":
+            await scene.history.create(name, rng.choice([1, 2, 3, 3, 3, min(count, 5)]))
+        clients.start_soon(scene.history.keep_writing)
+        for number, disaster in enumerate(disasters):
+            await disaster(scene)
+            await scene.operator.repair()
+            await check(scene)
+            await scene.history.create(f"after-{number}", 3)
+            await site.settle()
+        clients.cancel_scope.cancel()
