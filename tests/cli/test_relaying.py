@@ -62,3 +62,8 @@ async def test_all_commands_work_through_one_address(
         nodes.kill(other := 6 - host - gateway)
         await trio.sleep(10)
         assert [each["node"] for each in (await cli("in-doubt")).document["missed"]] == [other]
+
+        nodes.kill(host)
+        ran = await cli("explain solo")
+        assert ran.code != 0
+        assert f"'solo' has no replica that can be reached: start node {host}" in ran.out + ran.err

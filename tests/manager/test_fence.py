@@ -15,7 +15,8 @@ from tests.manager.test_stores import replace_disk, sees
 from trioraft import PlacementConfig, TransportError
 from trioraft._types import DIRECTORY
 from trioraft.manager import why_not_ready
-from trioraft.transport import Caller
+from trioraft.transport import Caller, Identity
+from trioraft.wire import Origin
 
 
 def fenced(cluster: Cluster) -> list[int]:
@@ -300,3 +301,21 @@ async def test_a_replaced_node_returns_although_an_objecting_peer_is_down(
         for node_id in (1, 2, 4):
             await cluster.nodes[node_id].up.forget_store(3)
         await eventually(lambda: why_not_ready(cluster.nodes[3].up) is None, seconds=60)
+
+
+async def test_a_later_directory_objects_and_an_earlier_one_does_not(virtual_time: None) -> None:
+    async with placing(3) as cluster:
+        await cluster.nodes[1].up.create_group("jobs", Jobs)
+        await cluster.crash(2, 3)
+        fence = cluster.nodes[1].up._parts.fence
+
+        def meet(peer: int, directory: int) -> None:
+            origin = Origin(peer, directory, fence.origin.genesis)
+            fence.compare(Identity("test", peer, "0" * 32, 1, origin))
+
+        meet(2, fence.origin.directory - 1)
+        assert not fence.objections
+        meet(2, fence.origin.directory + 1)
+        assert "has a restored or recovered" in problems(cluster, 1)["disputed"]
+        meet(3, fence.origin.directory + 1)
+        assert "have a restored or recovered" in problems(cluster, 1)["fenced"]

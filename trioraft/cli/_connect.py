@@ -18,6 +18,7 @@ from .._errors import (
     RaftError,
     RejectedError,
     TransportError,
+    name_nodes,
 )
 from .._paths import absolute_path
 from .._tasks import open_tasks
@@ -321,7 +322,16 @@ async def find_member(cluster: Nodes, group: GroupId | str) -> tuple[Connection,
     if isinstance(group, int):
         return cluster.first, group
     found = await _look_up(cluster.first, group)
-    return await cluster.any_of(found.nodes), found.id
+    try:
+        return await cluster.any_of(found.nodes), found.id
+    except TransportError as error:
+        if error.kind != "away":
+            raise
+        text = (
+            f"group {group!r} has no replica that can be reached: start {name_nodes(found.nodes)}."
+            f" If the disks are lost, restore the group from a backup (docs/backup.md). {error}"
+        )
+        raise TransportError("no-member", None, text) from None
 
 
 @asynccontextmanager
