@@ -48,6 +48,14 @@ groups:
         annotations:
           summary: The certificate of {{ $labels.subject }} on {{ $labels.instance }} has expired, so new connections fail.
 
+      # The node derives the threshold from the size of the file system.
+      - alert: RaftDiskSpaceLow
+        expr: trioraft_disk_space_low == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The disk of {{ $labels.instance }} is nearly full. Free some space, or enlarge the volume.
+
       - alert: RaftDiskSlow
         expr: trioraft_write_median_seconds{stage="disk"} > 0.1
         for: 5m

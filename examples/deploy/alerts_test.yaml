@@ -63,6 +63,21 @@ tests:
             exp_annotations:
               summary: The disk of a is slow. Leaders change when a sync takes an election timeout.
 
+  - name: a disk runs out of space, and is enlarged
+    interval: 1m
+    input_series:
+      - {series: 'trioraft_disk_space_low{instance="a"}', values: 0 1x4 0x4}
+      - {series: 'trioraft_disk_space_low{instance="b"}', values: 0x10}
+    alert_rule_test:
+      - {alertname: RaftDiskSpaceLow, eval_time: 1m, exp_alerts: []}
+      - alertname: RaftDiskSpaceLow
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {instance: a, severity: warning}
+            exp_annotations:
+              summary: The disk of a is nearly full. Free some space, or enlarge the volume.
+      - {alertname: RaftDiskSpaceLow, eval_time: 6m, exp_alerts: []}
+
   - name: of two 24-hour certificates, one is renewed after 16 hours
     interval: 1m
     input_series:

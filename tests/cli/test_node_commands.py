@@ -60,7 +60,7 @@ def test_status(here: dict[int, str]) -> None:
     # A busy host may block the event loop, which the node reports as a warning.
     assert ran.code == int("All is well. 30 groups are available, and 4 nodes are up." not in words)
     assert [line.split()[0] for line in nodes.splitlines()] == ["node", "1", "2", "3", "4"]
-    assert rest.startswith("groups     30 open, ")
+    assert rest.startswith("groups     30 in all, 30 on this node, 30 open, ")
     assert here[3] in ran.out
     document = run("status", "--json", "--cluster", "demo").document
     assert document["node"]["cluster"] == "demo"

@@ -51,6 +51,7 @@ from trioraft.wire import (
     ForwardReply,
     Hello,
     NodeAddress,
+    NodeProblems,
     Part,
     Pulse,
     PulseKind,
@@ -157,7 +158,8 @@ envelopes = st.builds(Envelope, groups, messages) | st.builds(
     st.just(NO_GROUP),
     node_addresses
     | st.builds(ClassVersion, numbers, numbers, addresses)
-    | st.builds(ReplicaFaults, numbers, numbers, numbers, faults),
+    | st.builds(ReplicaFaults, numbers, numbers, numbers, faults)
+    | st.builds(NodeProblems.fitted, numbers, st.lists(st.tuples(*[st.text()] * 3), max_size=3)),
 )
 
 lines = st.builds(
@@ -289,6 +291,7 @@ MESSAGES = {
     ),
     "ClassVersion": ClassVersion(2, 3, "Shop"),
     "ReplicaFaults": ReplicaFaults(2, 9, 1, ((7, 2),)),
+    "NodeProblems": NodeProblems(2, (("memory", "Low", "Add é."),)),
     "NodeAddress": NodeAddress(3, 2, "n3:1"),
     "Comparison": Comparison(ME, YOU, ComparisonStep.ASK, EntryId(3, 9), 5),
     "Comparison, with digests": Comparison(

@@ -55,6 +55,7 @@ from trioraft.wire import (
     ForwardOutcome,
     ForwardReply,
     NodeAddress,
+    NodeProblems,
     ReplicaFaults,
     RequestKind,
     SnapshotAnswer,
@@ -75,6 +76,7 @@ NOT_OF_THE_CORE = {
     NodeAddress,
     ClassVersion,
     ReplicaFaults,
+    NodeProblems,
 }
 NEVER_MESSAGES = {InstallSnapshot}
 """Core messages that are never encoded as wire messages."""
@@ -126,7 +128,9 @@ def test_round_trip(sent: list[Envelope]) -> None:
             assert type(message.at) is EntryId
         elif isinstance(message, Forward):
             assert type(message.kind) is RequestKind
-        elif not isinstance(message, NodeAddress | TraceParent | ClassVersion | ReplicaFaults):
+        elif not isinstance(
+            message, NodeAddress | TraceParent | ClassVersion | ReplicaFaults | NodeProblems
+        ):
             assert type(message.source) is Member
             assert type(message.target.replica) is EntryId
     # The encoding is canonical: decoded messages encode to the same bytes, without resealing their
@@ -161,6 +165,8 @@ def value_of(field: attrs.Attribute[Any], kind: Any, numbers: count[int]) -> Any
         return (next(numbers), next(numbers))
     if kind == tuple[tuple[int, int], ...]:
         return ((next(numbers), next(numbers)),)
+    if kind == tuple[tuple[str, str, str], ...]:
+        return ((str(next(numbers)), str(next(numbers)), str(next(numbers))),)
     assert kind == tuple[Entry, ...], f"say here what a field of type {kind} may be"
     return (noop(next(numbers)), command(next(numbers)))
 
@@ -220,6 +226,7 @@ GOLDEN = {
     ),
     "ClassVersion": message(22, numbers(2, 3) + b"Shop"),
     "ReplicaFaults": message(23, numbers(2, 9, 1, 7) + b"\x02"),
+    "NodeProblems": message(26, numbers(2) + b"memory\0Low\0Add \xc3\xa9.\0"),
     "NodeAddress": message(19, numbers(3, 2) + b"n3:1"),
     "Comparison": message(20, COMPARISON + b"\x00"),
     "Comparison, with digests": message(

@@ -38,6 +38,7 @@ from trioraft.wire import (
     ForwardOutcome,
     ForwardReply,
     NodeAddress,
+    NodeProblems,
     PulseKind,
     ReplicaFaults,
     Request,
@@ -286,6 +287,7 @@ def test_the_table_of_messages_is_complete() -> None:
         SnapshotReply: "send_vote",
         ClassVersion: "send_vote",
         ReplicaFaults: "send_vote",
+        NodeProblems: "send_vote",
         NodeAddress: "send_vote",
         Comparison: "send_vote",
     }

@@ -160,11 +160,15 @@ def status_lines(report: Report) -> Iterator[str]:
     yield ""
     groups, disk, latency = report["groups"], report["disk"], report["latency"]
     leaderless = groups["without_leader"]
+    totals = ""
+    if "known" in groups:  # older nodes count only open groups
+        totals = f"{groups['known']:,} in all, {groups['stored']:,} on this node, "
     yield (
-        f"groups     {groups['open']:,} open, {groups['led_here']:,} led here"
+        f"groups     {totals}{groups['open']:,} open, {groups['led_here']:,} led here"
         + (f", {leaderless:,} without a leader" if leaderless else "")
     )
-    yield f"disk       {disk['state']}, {disk['syncs']:,} syncs by {disk['sync_method']}"
+    space = f"{size(disk['free'])} of {size(disk['size'])} free, " if disk.get("size") else ""
+    yield f"disk       {disk['state']}, {space}{disk['syncs']:,} syncs by {disk['sync_method']}"
     if latency["samples"]:
         stages = ", ".join(
             f"{stage} {duration(latency[key]['median'])}"

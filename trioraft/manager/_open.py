@@ -73,6 +73,7 @@ from ._ticker import Alarm, DeadlineQueue, DiskWatch, Elections, LoopWatch, run_
 from ._versions import CodeVersions
 from .admin._census import Census
 from .admin._monitor import HealthMonitor
+from .admin._report import share_problems
 from .admin._survey import watch_unreadable
 from .admin._usage import GroupUsage
 from .courier import Couriers
@@ -258,7 +259,10 @@ class NodeRuntime:
         self._providers.start_soon(self._given.announcer.log_latest)
         self._providers.start_soon(self._monitor.run)
         self._providers.start_soon(self._monitor.sample_busy_groups)
+        self._providers.start_soon(self._monitor.sweep_running_groups)
+        self._providers.start_soon(self._monitor.resources.run, self._given.storage)
         self._providers.start_soon(self._census.run)
+        self._providers.start_soon(share_problems, parts_of(manager))
         self._providers.start_soon(watch_unreadable, parts_of(manager))
         self._providers.start_soon(self._usage.sample)
         self._providers.start_soon(self._usage.measure)

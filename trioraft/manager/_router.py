@@ -49,6 +49,7 @@ from ..wire import (
     ForwardReply,
     GroupMessage,
     NodeAddress,
+    NodeProblems,
     Origin,
     Pulse,
     PulseLine,
@@ -305,7 +306,7 @@ class Router:
             self._book.hear(peer, message)
         elif isinstance(message, ClassVersion):
             self._versions.hear(peer, message)
-        elif isinstance(message, ReplicaFaults):
+        elif isinstance(message, ReplicaFaults | NodeProblems):
             self._census.hear(peer, message)
         elif isinstance(message, Forward):
             self._submit_forward(peer, key, self._find(key), message)
@@ -338,7 +339,7 @@ class Router:
     def _route_unverified(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
         """Handle the messages of a peer whose store id is not durable yet.
 
-        Addresses, class versions and replica faults are accepted: no group depends on them, and
+        Addresses, class versions and health reports are accepted: no group depends on them, and
         they are sent on first contact. Requests get an error, so that their callers do not wait.
         """
         for key, message in envelopes:
@@ -346,7 +347,7 @@ class Router:
                 self._book.hear(peer, message)
             elif isinstance(message, ClassVersion):
                 self._versions.hear(peer, message)
-            elif isinstance(message, ReplicaFaults):
+            elif isinstance(message, ReplicaFaults | NodeProblems):
                 self._census.hear(peer, message)
             elif isinstance(message, ForwardReply):
                 self._forwards.answer(peer, message)

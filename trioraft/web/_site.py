@@ -449,11 +449,15 @@ COUNTERS: Final = {
 
 
 GAUGES: Final = {
-    "problems": ("severity", "Current problems, as listed on this node's status page"),
+    "problems": ("severity", "Current problems that this node has found itself"),
+    "peer_problems": ("peer", "Problems that the peer reports to this node"),
     "groups_troubled": ("trouble", "Groups with a problem, by kind"),
+    "groups_known": ("", "Named groups of the whole cluster, and the other groups on this node"),
+    "groups_stored": ("", "Groups that have a replica on this node, open or not"),
     "groups_open": ("", "Groups that are open on this node"),
     "groups_without_leader": ("", "Groups running on this node with no known leader"),
     "groups_without_majority": ("", "Named groups of the whole cluster that have no majority"),
+    "groups_too_few_replicas": ("", "Other named groups that have fewer replicas than requested"),
     "groups_exposed": ("", "Groups that the loss of one zone or host would stop"),
     "groups_led": ("leader", "Groups on this node, by leader"),
     "peer_up": ("peer", "1 if heartbeats flow in both directions and the peer's disk works"),
@@ -466,6 +470,9 @@ GAUGES: Final = {
         "Maximum committed entries that the peer lacks, over a sample of busy groups",
     ),
     "disk_works": ("", "1 if the log accepts writes"),
+    "disk_free_bytes": ("", "Free space on the file system of the data directory"),
+    "disk_size_bytes": ("", "Size of the file system of the data directory"),
+    "disk_space_low": ("", "1 if that file system is running out of space"),
     "disk_write_wait_seconds": (
         "",
         "Age of the oldest unfinished disk write",
@@ -561,14 +568,19 @@ class _Metrics:
         node, groups, disk, latency = (report[key] for key in ("node", "groups", "disk", "latency"))
         nodes = {each["node"]: each for each in report["nodes"]}
         peers = {node_id: each for node_id, each in nodes.items() if not each["is_this"]}
-        severities = [problem["severity"] for problem in report["problems"]]
+        # A peer's problem is counted there, or each would raise one alert per node.
+        severities = [each["severity"] for each in report["problems"] if "reported_by" not in each]
         waits = disk["write_waits"]
         values: dict[str, Any] = {
             "problems": {each: severities.count(each) for each in ("failure", "warning")},
             "groups_troubled": {
                 trouble.value: groups["troubled"].get(trouble.value, 0) for trouble in Trouble
             },
+            "peer_problems": {node_id: each["problems"] for node_id, each in peers.items()},
+            "groups_known": groups["known"],
+            "groups_stored": groups["stored"],
             "groups_open": groups["open"],
+            "groups_too_few_replicas": groups["too_few_replicas"],
             "groups_without_leader": groups["without_leader"],
             "groups_led": {node_id: each["leads"] for node_id, each in nodes.items()},
             "peer_up": {node_id: int(each["is_live"]) for node_id, each in peers.items()},
@@ -577,6 +589,9 @@ class _Metrics:
             },
             "peer_behind_entries": {node_id: each["behind"] for node_id, each in peers.items()},
             "disk_works": int(disk["state"] == "works"),
+            "disk_free_bytes": disk["free"],
+            "disk_size_bytes": disk["size"],
+            "disk_space_low": None if disk["is_low"] is None else int(disk["is_low"]),
             "disk_write_wait_seconds": math.inf if waits is None else waits,
             "log_memory_bytes": disk["log_memory"],
             "write_median_seconds": {

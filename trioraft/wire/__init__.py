@@ -121,6 +121,7 @@ from ._message import (
     ForwardReply as ForwardReply,
     GroupMessage as GroupMessage,
     NodeAddress as NodeAddress,
+    NodeProblems as NodeProblems,
     ReplicaFaults as ReplicaFaults,
     RequestKind as RequestKind,
     SnapshotAnswer as SnapshotAnswer,

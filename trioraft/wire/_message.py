@@ -32,7 +32,7 @@ A **snapshot chunk** (`SnapshotPiece`), sent by `send_install_snapshot`, has its
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum
 from functools import lru_cache
 from operator import attrgetter
@@ -41,7 +41,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import attrs
 import cbor2
 
-from .._errors import InvariantError, WireError
+from .._errors import InvariantError, WireError, printable
 from .._types import NOTHING, EntryId, GroupKey, Index, Member, NodeId, Term
 from ..core import (
     AppendEntries,
@@ -245,6 +245,42 @@ class ReplicaFaults:
     """Pairs of a group id and the kind of its fault."""
 
 
+PROBLEMS_MAX: Final = 16
+PROBLEMS_BYTES_MAX: Final = 3600
+"""The maximum number of problems in a `NodeProblems`, and the maximum size of its tail."""
+
+_PROBLEM_FIELDS: Final = (32, 320, 800)
+"""The UTF-8 bytes to which a sender truncates a problem's kind, title and text."""
+
+
+@attrs.define
+class NodeProblems:
+    """The problems that only the sender can see. This message belongs to no group and may be
+    lost.
+    """
+
+    incarnation: int
+    """The process incarnation of the sender."""
+    problems: tuple[tuple[str, str, str], ...]
+    """The kind, title and text of each, most severe first."""
+
+    @classmethod
+    def fitted(cls, incarnation: int, problems: Sequence[tuple[str, str, str]]) -> NodeProblems:
+        """Build a message from the first problems that fit, with long fields truncated."""
+        kept, left = list[tuple[str, str, str]](), PROBLEMS_BYTES_MAX
+        for problem in problems[:PROBLEMS_MAX]:
+            kind, title, text = map(_shortened, problem, _PROBLEM_FIELDS)
+            left -= len(f"{kind}{title}{text}".encode()) + len(problem)
+            if left >= 0:
+                kept.append((kind, title, text))
+        return cls(incarnation, tuple(kept))
+
+
+def _shortened(text: str, size: int) -> str:
+    data = printable(text[: size + 1]).encode()
+    return data.decode() if len(data) <= size else data[: size - 3].decode(errors="ignore") + "..."
+
+
 class SnapshotAnswer(IntEnum):
     """The status in a `SnapshotReply`. The values are part of the wire format."""
 
@@ -324,6 +360,7 @@ GroupMessage: TypeAlias = (
     | NodeAddress
     | ClassVersion
     | ReplicaFaults
+    | NodeProblems
 )
 
 
@@ -412,6 +449,20 @@ def _decode_faults(
     if rest or count > FAULTS_MAX:
         raise WireError(f"invalid list of faulty replicas ({end - start} bytes)")
     return tuple(_FAULT.iter_unpack(body[start:end]))
+
+
+def _encode_problems(group: GroupKey, message: NodeProblems) -> bytes:
+    return "".join(f"{field}\0" for problem in message.problems for field in problem).encode()
+
+
+def _decode_problems(
+    body: bytes, start: int, end: int, group: GroupKey, bytes_max: int
+) -> tuple[tuple[str, str, str], ...]:
+    if end - start <= PROBLEMS_BYTES_MAX:
+        *fields, rest = _text(body[start:end]).split("\0")
+        if not rest and len(fields) % 3 == 0 and len(fields) <= 3 * PROBLEMS_MAX:
+            return tuple(zip(fields[::3], fields[1::3], fields[2::3], strict=True))
+    raise WireError(f"invalid list of problems ({end - start} bytes)")
 
 
 def _encode_digests(group: GroupKey, message: Comparison) -> bytes:
@@ -682,6 +733,14 @@ _KINDS: Final[dict[type[GroupMessage], _Kind]] = {
     ),
     CommitRequest: _Kind(24, 2, attrgetter("term", "index"), CommitRequest),
     CommitNotice: _Kind(25, 2, attrgetter("term", "index"), CommitNotice),
+    NodeProblems: _Kind(
+        26,
+        1,
+        lambda m: (m.incarnation,),
+        NodeProblems,
+        tail=_Tail(_encode_problems, _decode_problems),
+        is_between_members=False,
+    ),
 }
 
 _REPLICAS: Final = struct.Struct("<4q")

@@ -71,7 +71,13 @@ async def test_live_members_that_lack_the_replica(virtual_time: None) -> None:
         group = await create(cluster)
         await cluster.nodes[1].up.remove_group(group.id, force=True)
         await trio.sleep(20)
-        assert not problems(cluster.nodes[4])
+        [problem] = problems(cluster.nodes[4])
+        assert problem["kind"] == "too-few-replicas"
+        assert "restart node 1" in problem["text"]
+        await restart(cluster, [1])
+        await settle(cluster)
+        await all_well(cluster)
+        await cluster.nodes[1].up.remove_group(group.id, force=True)
         await cluster.nodes[2].up.remove_group(group.id, force=True)
         await all_report(cluster, "is missing on nodes 1")
         assert why_not_ready(cluster.nodes[4].up) is None

@@ -2,7 +2,8 @@
 
 - `_report`: the JSON status reports and the health checks.
 - `_monitor`: the health monitor, which tracks problems and recent events for those reports.
-- `_census`: finds the named groups that have no majority, on any node.
+- `_census`: finds the named groups that have no majority or too few replicas, on any node.
+- `_peer_problems`: shows each node's own problems in the status of all others.
 - `_cluster_problems`: words the problems that concern named groups and their placement.
 - `_zones`: tracks the groups that the loss of one zone or host would stop.
 - `_usage`: finds the largest and the busiest groups.
@@ -12,5 +13,6 @@
 - `_stopping`: decides whether a node can stop without costing a group its majority.
 - `_checker`: schedules background checks of the state machines.
 - `_inquiry`: asks the other members of a stuck group whether they have stopped.
+- `_resources`: samples free disk space and memory.
 - `_memory`: detects that the process is near a memory limit.
 """

@@ -1,4 +1,4 @@
-"""Finds the named groups that have no majority, wherever their replicas are.
+"""Finds the named groups that have no majority or too few replicas, wherever those are.
 
 Every node with placement has the directory, which says where the replicas should be. Each node
 checks its own, and sends the exceptions to its peers (`ReplicaFaults`). A healthy cluster therefore
@@ -28,12 +28,13 @@ import trio
 from ..._types import DIRECTORY, GroupId, NodeId
 from ...client import PLACED_IDS
 from ...group import Trouble
-from ...wire import FAULTS_MAX, NO_GROUP, Envelope, ReplicaFaults
+from ...wire import FAULTS_MAX, NO_GROUP, Envelope, NodeProblems, ReplicaFaults
 from .._config import NodeContext
 from .._hosting import Hosting, classes_of
 from .._peers import Peers
-from ..placement._directory import Directory
+from ..placement._directory import Directory, joiners
 from ._monitor import GroupProblem, HealthMonitor
+from ._peer_problems import PeerProblems
 from ._zones import Exposures
 
 _LEVEL: Final = 2
@@ -76,6 +77,18 @@ class LostGroup:
 
 
 @attrs.frozen
+class ShortGroup:
+    """A named group with fewer replicas than requested. Those on unreachable nodes still count."""
+
+    name: str
+    replicas: int
+    """The requested number."""
+    nodes: tuple[NodeId, ...]
+    faults: Mapping[NodeId, Fault]
+    """The replicas that are missing or have failed."""
+
+
+@attrs.frozen
 class _Account:
     """What is known about the replicas of one live node."""
 
@@ -96,9 +109,12 @@ class Census:
         self._classes: Final = classes_of(given.placement)
         self.is_enabled: Final = given.placement is not None
         self.exposures: Final = Exposures(hosting.running)
+        self.peer_problems: Final = PeerProblems(given, peers, monitor)
         self.has_directory = False
         """Whether the local directory replica is a member, and has caught up once."""
         self.lost: Mapping[GroupId, LostGroup] = {}
+        self.short: Mapping[GroupId, ShortGroup] = {}
+        """The groups with too few replicas that are not in `lost`."""
         self._applied = -1
         self._mine = set[GroupId]()
         self._unchecked = set[GroupId]()
@@ -126,8 +142,11 @@ class Census:
         config = self._given.placement
         return config is not None and bool(config.zone or config.host)
 
-    def hear(self, peer: NodeId, message: ReplicaFaults) -> None:
-        self._heard[peer] = message
+    def hear(self, peer: NodeId, message: ReplicaFaults | NodeProblems) -> None:
+        if isinstance(message, NodeProblems):
+            self.peer_problems.hear(peer, message)
+        else:
+            self._heard[peer] = message
 
     def lost_elsewhere(self) -> dict[NodeId, int]:
         """Return each live peer's count of groups without a majority, unless it is zero."""
@@ -277,8 +296,10 @@ class Census:
                 accounts[peer] = _Account(message.through, dict(message.faults))
             else:
                 accounts[peer] = _guess(directory, peer) if message else _Account(0, {})
-        before, self.lost = self.lost, _find_lost(directory, accounts)
-        if len(before) != len(self.lost):
+        before = len(self.lost), len(self.short)
+        self.lost = _find_lost(directory, accounts)
+        self.short = _find_short(directory, accounts, self.lost)
+        if before != (len(self.lost), len(self.short)):
             self._monitor.event_history.changed()
 
 
@@ -317,6 +338,26 @@ def _find_lost(
                     continue
             lost[group_id] = LostGroup(directory.groups[group_id]["name"], nodes, faults)
     return lost
+
+
+def _find_short(
+    directory: Directory, accounts: Mapping[NodeId, _Account], lost: Collection[GroupId]
+) -> dict[GroupId, ShortGroup]:
+    """Return the groups with too few replicas, except those in `lost`."""
+    groups, short = directory.groups, {}
+    ids = {group_id for group_id, row in groups.items() if len(row["nodes"]) < row["replicas"]}
+    ids.update(each for account in accounts.values() for each in account.faults if each in groups)
+    for group_id in sorted(ids.difference(lost)):
+        row, change = groups[group_id], directory.changing.get(group_id)
+        joining = () if change is None else joiners(change)
+        faults = {
+            node_id: fault
+            for node_id, fault in _faults_of(group_id, row["nodes"], accounts).items()
+            if fault is Fault.FAILED or (fault is Fault.MISSING and node_id not in joining)
+        }
+        if len(row["nodes"]) - len(faults) < row["replicas"]:
+            short[group_id] = ShortGroup(row["name"], row["replicas"], (*row["nodes"],), faults)
+    return short
 
 
 _FAULTS: Final = {int(fault): fault for fault in Fault}

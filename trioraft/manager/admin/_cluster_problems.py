@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
@@ -11,10 +12,12 @@ from ..._types import NodeId
 from .._parts import NodeParts
 from ..placement._directory import ZONES_VERSION
 from ..placement._exposure import Exposure, layout_warnings
-from ._census import Fault, LostGroup
+from ._census import Fault, LostGroup, ShortGroup
 
 _NAMED: Final = 5
 """The number of groups that a problem's text names."""
+
+TOO_FEW_REPLICAS: Final = "too-few-replicas"
 
 _FAULTS: Final = {
     Fault.UNREACHABLE: ("there is no contact with {}", "start the nodes, or check the network"),
@@ -72,6 +75,38 @@ def describe_loss(group: LostGroup) -> str:
     found = [fault for fault in _FAULTS if fault in nodes]
     causes = ", and ".join(_FAULTS[fault][0].format(name_nodes(nodes[fault])) for fault in found)
     return f"it is assigned to {name_nodes(group.nodes)}, but {causes}: {_FAULTS[found[0]][1]}"
+
+
+def find_short_groups(parts: NodeParts) -> Iterator[Problem]:
+    """Report the named groups that have a majority, but fewer replicas than requested."""
+    groups = [*parts.census.short.values()]
+    if not groups or not parts.census.has_directory:
+        return
+    first = next((each for each in groups if each.faults), groups[0])
+    who, text = f"Group {first.name!r} has", _describe_shortfall(parts, first)
+    if len(groups) > 1:
+        who, names = f"{len(groups):,} groups have", [repr(each.name) for each in groups]
+        text = f"they are {_listed(names)}. For {first.name!r}, {text}"
+    yield Problem(TOO_FEW_REPLICAS, f"{who} too few replicas", text)
+
+
+def _describe_shortfall(parts: NodeParts, group: ShortGroup) -> str:
+    count = f"it has {len(group.nodes) - len(group.faults)} of {group.replicas}"
+    if not group.faults:
+        return (
+            f"{count}: run `trioraft rebalance`, after adding a node if no other can take it. To"
+            f" accept that number, run `trioraft resize-group {shlex.quote(group.name)}"
+            f" --replicas {len(group.nodes)}`"
+        )
+    node_id, fault = next(iter(group.faults.items()))
+    nodes = [each for each in group.faults if group.faults[each] is fault]
+    cause = _FAULTS[fault][0].format(name_nodes(nodes))
+    if fault is Fault.MISSING:
+        step = f"if placement does not replace it shortly, restart node {node_id}"
+    else:
+        address = parts.book.addresses().get(node_id, "ADDRESS")
+        step = f"run `trioraft status --node {address}` for the cause"
+    return f"{count}, because {cause}: {step}"
 
 
 def find_missing_directory(parts: NodeParts) -> Iterator[Problem]:

@@ -5,13 +5,15 @@
   stalled callers. Events and groups flag them with `HealthMonitor.doubt`, and they stay suspect
   until they are healthy. A report is at most `REPORT_AGE_MAX` out of date. A warning can persist
   for months, so a group with only warnings is polled only while reports are being requested.
+  No event announces that a replica lags or a warning has ended, so a slow sweep flags those groups.
 - **Leader counts**, maintained from role changes.
 - **Recent events** (`EventHistory`), numbered. Readers keep a cursor instead of a queue, so a slow
   reader costs nothing and sees a gap in the numbers.
 - **Write latency** (`WriteLatency`). The monitor periodically samples one proposal and polls until
   it is durable, committed and applied, so writes do no extra work.
 
-Its tasks sleep while no group is suspect and no report has been requested recently.
+Except for that sweep and `Resources`, its tasks sleep while no group is suspect and no report has
+been requested recently.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ import math
 import statistics
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Set as AbstractSet
 from contextlib import contextmanager
 from itertools import islice
 from typing import Final
@@ -31,7 +33,8 @@ import attrs
 import trio
 
 from ..._types import GroupId, Index, NodeId
-from ...group import Trouble
+from ...core import why_behind
+from ...group import Driver, Trouble, find_warnings
 from ...observe import (
     Announcer,
     Event,
@@ -44,6 +47,7 @@ from ...observe import (
 )
 from ...storage import MultiRaftStorage
 from .._hosting import Hosting
+from ._resources import Resources
 from ._volatile import find_volatility
 
 _log = logging.getLogger("trioraft.node")
@@ -61,6 +65,9 @@ _BATCH_MIN: Final = 256
 """The minimum batch size of a poll."""
 _BUSY: Final = 4
 """The number of busy groups that are sampled even though they are not suspect."""
+
+_SWEPT_PER_SECOND: Final = 500
+"""The number of running groups checked for lag each second."""
 
 _WATCHED_SECONDS: Final = 15.0
 """Seconds for which sampling continues after a report."""
@@ -244,6 +251,15 @@ class GroupProblem:
     """When it was first noticed, on Trio's clock."""
 
 
+def _may_lag(group: Driver) -> bool:
+    """Return whether the local state machine, or a member of a group led here, is far behind."""
+    core = group.core
+    return (
+        group.backlog.delay * 1000 >= core.timing.election_timeout
+        or why_behind(core, group.host.now()) is not None
+    )
+
+
 class HealthMonitor(Instrument):
     """Finds the groups that have problems, and collects the data for status reports."""
 
@@ -269,6 +285,9 @@ class HealthMonitor(Instrument):
         """Called when a group becomes suspect, stops or is removed."""
         self.volatility: str | None = None
         """The warning about a data directory that is in memory."""
+        self.resources: Final = Resources()
+        self._stored: set[GroupId] | None = None
+        self._uncounted = set[GroupId]()
 
     def check_storage(self, storage: MultiRaftStorage) -> None:
         """Warn if the storage, which has just been opened, would not survive a reboot."""
@@ -279,8 +298,24 @@ class HealthMonitor(Instrument):
     def doubt(self, group_id: GroupId) -> None:
         """Mark a group as suspect, so that it is polled until it is healthy."""
         self._suspects.add(group_id)
+        if self._stored is not None:
+            self._uncounted.add(group_id)
         self.on_doubt(group_id)
         self._called.set()
+
+    def stored(self) -> AbstractSet[GroupId]:
+        """Return the groups that have a replica on this node, open or not."""
+        hosting = self._hosting
+        if self._stored is None:
+            self._stored = {*hosting.on_disk()}
+        # Looking up a closed group is costly, but one that is opened or removed becomes suspect.
+        for each in self._uncounted:
+            if each in hosting.opened or hosting.key_of(each) or hosting.failure_of(each):
+                self._stored.add(each)
+            else:
+                self._stored.discard(each)
+        self._uncounted.clear()
+        return self._stored
 
     def watch(self) -> None:
         """Note that a report is being built, and start sampling for later ones.
@@ -362,6 +397,19 @@ class HealthMonitor(Instrument):
                         self.behind[node_id] = max(lag, self.behind.get(node_id, 0))
                 if groups and (proposal := groups[0].proposals.newest()) is not None:
                     await self.stages.follow(proposal, groups[0].progress)
+
+    async def sweep_running_groups(self) -> None:
+        """Keep `troubled` current for the peers even if no report is requested, until cancelled."""
+        running, left = self._hosting.running, list[GroupId]()
+        while True:
+            await trio.sleep(1)
+            left = left or [*running]
+            batch, left = left[:_SWEPT_PER_SECOND], left[_SWEPT_PER_SECOND:]
+            with self.logging_errors():
+                for group in filter(None, map(running.get, batch)):
+                    has_recovered = group.id in self._warned and not any(find_warnings(group))
+                    if has_recovered or _may_lag(group):
+                        self.doubt(group.id)
 
     @contextmanager
     def logging_errors(self) -> Iterator[None]:

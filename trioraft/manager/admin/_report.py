@@ -16,7 +16,8 @@ import heapq
 import math
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from functools import partial
 from itertools import islice
 from typing import Any, Final, TypeAlias
 
@@ -34,16 +35,19 @@ from .._parts import NodeParts
 from .._peers import PeerStatus
 from ..repair._problems import find_rebuilt, find_repairs
 from ._cluster_problems import (
+    TOO_FEW_REPLICAS,
     Problem,
     describe_loss,
     find_exposure,
     find_lost_groups,
     find_missing_directory,
     find_notes,
+    find_short_groups,
 )
 from ._identity_problems import find_own_rejection, find_peer_conflicts
 from ._memory import find_shortage
 from ._pending import has_exchange, report_pending
+from ._resources import describe_low_space
 
 REPORT_VERSION: Final = 1
 
@@ -58,6 +62,12 @@ _SHOWN: Final = 20
 _FAILURE_AFTER: Final = 3.0
 """Seconds for which an unavailable group counts as a warning before it becomes a failure."""
 
+_SHARED_AFTER: Final = 5
+"""Election timeouts for which a group's problem must last before peers are told, unless it is in
+`_LASTING`. The others also occur briefly during restarts, elections and bursts of writes.
+"""
+_LASTING: Final = (Trouble.STOPPED, Trouble.DIFFERS, Trouble.TWO_GROUPS)
+
 
 def node_report(parts: NodeParts) -> Report:
     """Return a node's health, problems and statistics."""
@@ -68,11 +78,14 @@ def node_report(parts: NodeParts) -> Report:
     parts.census.update()
     parts.usage.update()
     peers = parts.peer_status()
-    problems = sorted(_problems(parts, peers), key=lambda each: each["severity"] != "failure")
+    problems = _by_severity(_problems(parts, peers))
+    # A node that has the directory counts replicas itself.
+    ignored = [TOO_FEW_REPLICAS] * parts.census.has_directory
+    problems += [*parts.census.peer_problems.describe(problems, parts.book.addresses(), ignored)]
     kinds = Counter(found.trouble.value for found in monitor.troubled.values())
     lost = {each: group for each, group in parts.census.lost.items() if group.is_certain}
     exposed = parts.census.exposures.find()
-    identity, age = parts.identity, storage.sync_age()
+    identity, age, space = parts.identity, storage.sync_age(), monitor.resources.space
     report = {
         "version": REPORT_VERSION,
         "time": time.time(),
@@ -92,6 +105,8 @@ def node_report(parts: NodeParts) -> Report:
         ],
         "nodes": _nodes(parts, peers),
         "groups": {
+            "known": _count_groups(parts, monitor.stored()),
+            "stored": len(monitor.stored()),
             "open": len(hosting.opened),
             "led_here": monitor.leading[identity.node_id],
             "without_leader": len(hosting.running) - monitor.leading.total(),
@@ -99,6 +114,7 @@ def node_report(parts: NodeParts) -> Report:
             "without_majority": len(lost)
             if parts.census.has_directory
             else max(parts.census.lost_elsewhere().values(), default=0),
+            "too_few_replicas": len(parts.census.short) if parts.census.has_directory else None,
             "exposed": len({each.group for each in exposed}),
         },
         "without_majority": [
@@ -122,6 +138,9 @@ def node_report(parts: NodeParts) -> Report:
         "disk": {
             "state": _disk_state(parts),
             "write_waits": _finite(age),
+            "free": space and space.free,
+            "size": space and space.size,
+            "is_low": space and space.is_low,
             "syncs": storage.sync_count,
             "sync_method": storage.sync_method,
             "log_memory": parts.node.log_memory,
@@ -151,6 +170,24 @@ def _with_names(parts: NodeParts, report: Report) -> Report:
     """Replace the ids of named groups in a report's messages."""
     named: Report = report_with_names(report, parts.directory.name_of)
     return named
+
+
+def _count_groups(parts: NodeParts, local: Collection[GroupId]) -> int:
+    """Count the `local` groups, and the named groups that are only on other nodes."""
+    if (directory := parts.census.directory) is None:
+        return len(local)
+    return len(directory.groups) + sum(each not in directory.groups for each in local)
+
+
+async def share_problems(parts: NodeParts) -> None:
+    """Tell the peers the problems that they cannot see themselves, until cancelled."""
+    await parts.census.peer_problems.run(partial(_problems_for_peers, parts))
+
+
+def _problems_for_peers(parts: NodeParts) -> list[Report]:
+    if parts.hosting.is_stopping:
+        return []
+    return _by_severity(_problems(parts, parts.peer_status(), for_peers=True))
 
 
 async def group_rankings(parts: NodeParts) -> Report:
@@ -336,8 +373,14 @@ def _worded(problems: Iterable[Problem]) -> Iterator[Report]:
     return (_problem(*each[:3], is_failure=each.is_failure) for each in problems)
 
 
+def _by_severity(problems: Iterable[Report]) -> list[Report]:
+    return sorted(problems, key=lambda each: each["severity"] != "failure")
+
+
 def _healthy_headline(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Report:
-    groups, nodes = len(parts.hosting.running), len(peers) + 1
+    # Without a factory, a closed group that is not named waits for `add_group`.
+    local = parts.monitor.stored() if parts.hosting.has_factory else parts.hosting.running
+    groups, nodes = _count_groups(parts, local), len(peers) + 1
     text = (
         f"{_count(groups, 'group')} {'is' if groups == 1 else 'are'} available, and"
         f" {_count(nodes, 'node')} {'is' if nodes == 1 else 'are'} up"
@@ -345,8 +388,15 @@ def _healthy_headline(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Repo
     return {"title": "All is well", "text": _sentence(text)}
 
 
-def _problems(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Iterator[Report]:
-    """Yield the node's problems, most severe first."""
+def _problems(
+    parts: NodeParts, peers: dict[NodeId, PeerStatus], *, for_peers: bool = False
+) -> Iterator[Report]:
+    """Yield the node's problems, most severe first.
+
+    Args:
+        for_peers: omit those that every node finds itself, and those that may still pass. NB: this
+            runs once per election timeout on every node, so the rest must be cheap.
+    """
     me, disk = parts.node_id, _disk_state(parts)
     if disk != "works":
         yield _problem(f"disk-{disk}", *_describe_disk(me, disk), is_failure=True)
@@ -363,57 +413,70 @@ def _problems(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Iterator[Rep
     yield from _worded(find_peer_conflicts(parts))
     replaced = parts.duplicates.with_other_store()
     is_alone = len(peers) > 1 and _is_isolated(parts, peers) and not replaced
-    if is_alone:
+    if is_alone and not for_peers:
         title = f"Node {me} cannot reach any peer"
         text = (
             "check its network, or start the other nodes. If their disks are permanently lost, see"
             " forced recovery in docs/backup.md"
         )
         yield _problem("alone", title, text, is_failure=True)
-    yield from _worded(find_lost_groups(parts))
+    if not for_peers:
+        yield from _worded(find_lost_groups(parts))
     yield from _worded(find_repairs(parts))
-    yield from _group_problems(parts, "groups-stuck")
+    yield from _group_problems(parts, "groups-stuck", for_peers)
+    # With the address, because other nodes show these texts too.
+    override = f"`trioraft mark-ready --node {parts.book.addresses().get(me, 'ADDRESS')}`"
     if stopped := parts.hosting.startup.stopped:
         text = (
-            f"group {min(stopped)} failed to open or to replay its log after the start, so"
-            " /health/ready fails: if this node runs a new release, roll it back. To continue"
-            " without the group, run `trioraft mark-ready`"
+            f"group {_label(parts, min(stopped))} failed to open or to replay its log after the"
+            " start, so /health/ready fails: if this node runs a new release, roll it back. To"
+            f" continue without the group, run {override}"
         )
         yield _problem("not-ready", f"Node {me} is not ready", text, is_failure=True)
     elif (unreadable := parts.hosting.startup.unreadable) is not None:
         text = (
-            f"its replica of group {parts.directory.name_of(unreadable) or unreadable!r} could not"
-            " be read from disk, so /health/ready fails until it is rebuilt: do not stop another"
-            " node (docs/troubleshooting.md). To continue without it, run `trioraft mark-ready`"
+            f"its replica of group {_label(parts, unreadable)} could not be read from disk, so"
+            " /health/ready fails until it is rebuilt: do not stop another node"
+            f" (docs/troubleshooting.md). To continue without it, run {override}"
         )
         yield _problem("not-ready", f"Node {me} is not ready", text, is_failure=True)
-    for node_id, peer in sorted(peers.items()):
-        if not peer.live and not is_alone and node_id not in replaced:
-            yield _problem("node", *_describe_unreachable(parts, node_id, peer))
-    yield from _worded(find_missing_directory(parts))
-    yield from _group_problems(parts, "groups-impaired")
-    yield from _node_warnings(parts)
-    yield from _worded(find_exposure(parts))
+    if not for_peers:
+        for node_id, peer in sorted(peers.items()):
+            if not peer.live and not is_alone and node_id not in replaced:
+                yield _problem("node", *_describe_unreachable(parts, node_id, peer))
+        yield from _worded(find_missing_directory(parts))
+    yield from _worded(find_short_groups(parts))
+    yield from _group_problems(parts, "groups-impaired", for_peers)
+    yield from _node_warnings(parts, for_peers)
+    if not for_peers:
+        yield from _differences(parts)
+        yield from _worded(find_exposure(parts))
     for kind in _WARNING_KINDS.values():
-        yield from _group_problems(parts, kind)
+        yield from _group_problems(parts, kind, for_peers)
 
 
-def _node_warnings(parts: NodeParts) -> Iterator[Report]:
+def _label(parts: NodeParts, group_id: GroupId) -> str:
+    """Return a group's quoted name, or its id if it has none."""
+    return repr(parts.directory.name_of(group_id) or group_id)
+
+
+def _node_warnings(parts: NodeParts, for_peers: bool) -> Iterator[Report]:
     """Yield the problems that concern the node as a whole."""
+    resources = parts.monitor.resources
+    if resources.space is not None and resources.space.is_low and not parts.storage.is_full:
+        title = f"Node {parts.node_id} is running out of disk space"
+        yield _problem("disk-space", title, describe_low_space(resources.space))
     for event in () if parts.certificates is None else parts.certificates.expiring():
         state = "is about to expire" if event.days else "has expired"
         title = f"A certificate of node {parts.node_id} {state}"
         yield _problem("certificate", title, str(event), is_failure=not event.days)
     if (volatility := parts.monitor.volatility) is not None:
         yield _problem("tmpfs", f"Node {parts.node_id} keeps its data in memory", volatility)
-    if (shortage := find_shortage()) is not None:
+    if (shortage := resources.shortage if for_peers else find_shortage()) is not None:
         yield _problem("memory", f"Node {parts.node_id} is running out of memory", shortage)
-    for difference in parts.peers.differences():
-        yield _problem("settings", "Nodes have different settings", str(difference))
     for node_id, address in parts.join_requests.waiting().items():
         text = f"it is at {address}. If you expect it, run `trioraft admit {node_id}`"
         yield _problem("node-waiting", f"Node {node_id} is waiting to join", text)
-    yield from _software_differences(parts)
 
 
 _WARNING_KINDS: Final = {
@@ -445,8 +508,12 @@ def _kind_of(trouble: Trouble) -> str:
     return _WARNING_KINDS.get(trouble, "groups-impaired" if trouble.is_bearable else "groups-stuck")
 
 
-def _group_problems(parts: NodeParts, kind: str) -> Iterator[Report]:
+def _group_problems(parts: NodeParts, kind: str, for_peers: bool) -> Iterator[Report]:
     """Summarize all groups with one kind of problem, quoting the longest-affected group."""
+    if not parts.monitor.troubled:
+        return
+    grace = for_peers * _SHARED_AFTER * parts.node.timing.election_timeout / 1000
+    settled = trio.current_time() - grace
     troubles = [trouble for trouble in Trouble if _kind_of(trouble) == kind]
     # A named group whose new member is receiving a snapshot makes progress, however long it takes.
     moving = {each.group_id for each in parts.node.snapshot_traffic.moves()}
@@ -455,6 +522,7 @@ def _group_problems(parts: NodeParts, kind: str) -> Iterator[Report]:
         group_id: found.since
         for group_id, found in parts.monitor.troubled.items()
         if found.trouble in troubles
+        and (found.since <= settled or found.trouble in _LASTING)
         and not parts.census.is_excused(group_id, found)
         and not (found.trouble is Trouble.CHANGE_WAITS and group_id in moving)
     }
@@ -467,10 +535,10 @@ def _group_problems(parts: NodeParts, kind: str) -> Iterator[Report]:
             break
     else:
         return
-    count, text = len(found), trouble["text"]
-    who = f"Group {group_id}" if count == 1 else _count(count, "group")
+    count, text, label = len(found), trouble["text"], _label(parts, group_id)
+    who = f"Group {label}" if count == 1 else _count(count, "group")
     if count > 1:
-        text = f"group {group_id}: {text}"
+        text = f"group {label}: {text}"
     # A normal leader election finishes within this time.
     is_failure = not trouble["answers"] and trio.current_time() - found[group_id] >= _FAILURE_AFTER
     yield _problem(kind, f"{who} {_GROUP_TITLES[kind][count > 1]}", text, is_failure=is_failure)
@@ -554,6 +622,7 @@ def _nodes(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> list[Report]:
             "leads": leading[node_id],
             "behind": parts.monitor.behind.get(node_id, 0),
             "address": addresses.get(node_id),
+            "problems": len(parts.census.peer_problems.of(node_id)) if node_id in peers else None,
             **_placement(parts, node_id),
             **_software(parts, node_id),
         }
@@ -591,8 +660,10 @@ def _dotted(version: int) -> str | None:
     return ".".join(map(str, digits)) if version else None
 
 
-def _software_differences(parts: NodeParts) -> Iterator[Report]:
-    """Warn about differing Python or SQLite versions, which can make replicas diverge."""
+def _differences(parts: NodeParts) -> Iterator[Report]:
+    """Warn about differing settings, and Python or SQLite versions."""
+    for difference in parts.peers.differences():
+        yield _problem("settings", "Nodes have different settings", str(difference))
     rows = {each: _software(parts, each) for each in (parts.node_id, *parts.peers)}
     for key, name in (("sqlite", "SQLite"), ("python", "Python")):
         nodes = defaultdict[str, list[NodeId]](list)
