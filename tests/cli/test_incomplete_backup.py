@@ -89,5 +89,8 @@ async def test_mark_ready() -> None:
     async with open_node() as (manager, address):
         manager._parts.hosting.startup.not_opened(1, KeyError())
         assert trioraft.manager.why_not_ready(manager) is not None
-        assert (await command("mark-ready", "--node", address)).code == 0
+        ran = await command("mark-ready", "--node", address)
+        assert (ran.code, ran.out.splitlines()[-1]) == (0, "node 1 is ready")
+        assert "catching up" in ran.out
+        assert "fence" not in ran.out
         assert trioraft.manager.why_not_ready(manager) is None

@@ -17,6 +17,7 @@ from trioraft.cli._node import (
     duration,
     explain_text,
     group_lines,
+    mark_ready_lines,
     member_lines,
     status_lines,
     top_lines,
@@ -74,6 +75,14 @@ disk       works, 40 syncs by fdatasync
 latency    disk 2.0 ms, majority 0.5 s, apply 0.1 ms
 snapshot   of group 7 to node 2: 1.0 KiB of 4.0 KiB"""
     )
+
+
+def test_mark_ready_reports_its_effect() -> None:
+    _, fence, state = mark_ready_lines({"node": 2, "was_fenced": True, "not_ready": "disk: full"})
+    assert "fence is lifted" in fence
+    assert state == "node 2 is still not ready: disk: full"
+    [older] = mark_ready_lines({"node": 2})
+    assert "log replay" in older
 
 
 def test_top_adds_the_rates() -> None:

@@ -63,7 +63,8 @@ async def test_two_empty_nodes_form_no_cluster(virtual_time: None) -> None:
             await service.call(Caller("test"), "ask", [DIRECTORY, 1, 2, b""], None)
 
         for node in cluster.running():
-            await node.up.service.call(Caller("test"), "mark-ready", [], None)
+            effect = await node.up.service.call(Caller("test"), "mark-ready", [], None)
+            assert effect == {"was_fenced": True, "not_ready": why_not_ready(node.up)}
         await cluster.crash(2)
         await cluster.start(2)
         await settle(cluster)

@@ -522,10 +522,25 @@ async def _report_progress(
 
 async def mark_ready(options: Namespace) -> int:
     async with connect(options) as connection:
-        await connection.call("mark-ready")
-        node_id = connection.node_id
-    text = f"node {node_id} ignores log replay in its readiness check until it restarts"
-    return finish(options, {"node": node_id}, [text])
+        effect = await connection.call("mark-ready") or {}  # older nodes return None
+        document = {"node": connection.node_id, **effect}
+    return finish(options, document, mark_ready_lines(document))
+
+
+def mark_ready_lines(document: Report) -> Iterator[str]:
+    """Describe what `mark-ready` has overridden, and whether that was enough."""
+    node = f"node {document['node']}"
+    if "not_ready" not in document:
+        yield f"{node} ignores log replay in its readiness check until it restarts"
+        return
+    yield (
+        f"until it restarts, the readiness check of {node} ignores replicas that fail to open,"
+        " are replaying their logs or are catching up"
+    )
+    if document["was_fenced"]:
+        yield f"the fence is lifted: {node} accepts clients, although a peer disputes its cluster"
+    reason = document["not_ready"]
+    yield f"{node} is ready" if reason is None else f"{node} is still not ready: {reason}"
 
 
 async def take_snapshot(options: Namespace) -> int:

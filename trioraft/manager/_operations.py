@@ -6,7 +6,7 @@ built on those.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 import trio
 
@@ -18,6 +18,7 @@ from ..transport import Service
 from ._calling import GroupCaller, Relay
 from ._draining import drain_named
 from ._parts import NodeParts
+from .admin._report import why_not_ready
 from .placement._decommission import groups_with, survey_groups
 from .placement._placement import Placement
 
@@ -45,12 +46,14 @@ class Operations:
             )
         return self._placement
 
-    async def mark_ready(self) -> None:
-        """See `MultiRaftManager.mark_ready`."""
+    async def mark_ready(self) -> dict[str, Any]:
+        """See `MultiRaftManager.mark_ready`. Return its effect, for the CLI."""
         await trio.lowlevel.checkpoint()
+        was_fenced = self.parts.fence.is_up
         await self.parts.fence.lift()
         self.parts.hosting.startup.override()
         self.parts.monitor.event_history.changed()
+        return {"was_fenced": was_fenced, "not_ready": why_not_ready(self.parts)}
 
     async def create_group(
         self, name: str, kind: type[StateMachine] | str, replicas: int

@@ -101,5 +101,5 @@ def _add_mark_ready(commands: Commands) -> None:
         commands,
         "mark-ready",
         "_node:mark_ready",
-        "let /health/ready pass although a group has not replayed its log",
+        "let /health/ready ignore failed and lagging replicas; lift a fence",
     )
