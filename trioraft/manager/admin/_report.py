@@ -78,7 +78,7 @@ def node_report(parts: NodeParts) -> Report:
     parts.census.update()
     parts.usage.update()
     peers = parts.peer_status()
-    problems = _by_severity(_problems(parts, peers))
+    problems = _sorted_and_named(parts, _problems(parts, peers))
     # A node that has the directory counts replicas itself.
     ignored = [TOO_FEW_REPLICAS] * parts.census.has_directory
     problems += [*parts.census.peer_problems.describe(problems, parts.book.addresses(), ignored)]
@@ -187,7 +187,7 @@ async def share_problems(parts: NodeParts) -> None:
 def _problems_for_peers(parts: NodeParts) -> list[Report]:
     if parts.hosting.is_stopping:
         return []
-    return _by_severity(_problems(parts, parts.peer_status(), for_peers=True))
+    return _sorted_and_named(parts, _problems(parts, parts.peer_status(), for_peers=True))
 
 
 async def group_rankings(parts: NodeParts) -> Report:
@@ -373,8 +373,10 @@ def _worded(problems: Iterable[Problem]) -> Iterator[Report]:
     return (_problem(*each[:3], is_failure=each.is_failure) for each in problems)
 
 
-def _by_severity(problems: Iterable[Report]) -> list[Report]:
-    return sorted(problems, key=lambda each: each["severity"] != "failure")
+def _sorted_and_named(parts: NodeParts, problems: Iterable[Report]) -> list[Report]:
+    """Put failures first, and name the groups: a peer may not have the directory."""
+    named = (_with_names(parts, each) for each in problems)
+    return sorted(named, key=lambda each: each["severity"] != "failure")
 
 
 def _healthy_headline(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Report:
@@ -428,14 +430,14 @@ def _problems(
     override = f"`trioraft mark-ready --node {parts.book.addresses().get(me, 'ADDRESS')}`"
     if stopped := parts.hosting.startup.stopped:
         text = (
-            f"group {_label(parts, min(stopped))} failed to open or to replay its log after the"
+            f"group {min(stopped)} failed to open or to replay its log after the"
             " start, so /health/ready fails: if this node runs a new release, roll it back. To"
             f" continue without the group, run {override}"
         )
         yield _problem("not-ready", f"Node {me} is not ready", text, is_failure=True)
     elif (unreadable := parts.hosting.startup.unreadable) is not None:
         text = (
-            f"its replica of group {_label(parts, unreadable)} could not be read from disk, so"
+            f"its replica of group {unreadable} could not be read from disk, so"
             " /health/ready fails until it is rebuilt: do not stop another node"
             f" (docs/troubleshooting.md). To continue without it, run {override}"
         )
@@ -453,11 +455,6 @@ def _problems(
         yield from _worded(find_exposure(parts))
     for kind in _WARNING_KINDS.values():
         yield from _group_problems(parts, kind, for_peers)
-
-
-def _label(parts: NodeParts, group_id: GroupId) -> str:
-    """Return a group's quoted name, or its id if it has none."""
-    return repr(parts.directory.name_of(group_id) or group_id)
 
 
 def _node_warnings(parts: NodeParts, for_peers: bool) -> Iterator[Report]:
@@ -535,10 +532,10 @@ def _group_problems(parts: NodeParts, kind: str, for_peers: bool) -> Iterator[Re
             break
     else:
         return
-    count, text, label = len(found), trouble["text"], _label(parts, group_id)
-    who = f"Group {label}" if count == 1 else _count(count, "group")
+    count, text = len(found), trouble["text"]
+    who = f"Group {group_id}" if count == 1 else _count(count, "group")
     if count > 1:
-        text = f"group {label}: {text}"
+        text = f"group {group_id}: {text}"
     # A normal leader election finishes within this time.
     is_failure = not trouble["answers"] and trio.current_time() - found[group_id] >= _FAILURE_AFTER
     yield _problem(kind, f"{who} {_GROUP_TITLES[kind][count > 1]}", text, is_failure=is_failure)
