@@ -312,7 +312,7 @@ async def test_a_later_directory_objects_and_an_earlier_one_does_not(virtual_tim
 
         def meet(peer: int, directory: int) -> None:
             origin = Origin(peer, directory, fence.origin.genesis)
-            fence.compare(Identity("test", peer, "0" * 32, 1, origin))
+            fence.compare(Identity("test", peer, "0" * 32, 1, origin=origin))
 
         meet(2, fence.origin.directory - 1)
         assert not fence.objections
