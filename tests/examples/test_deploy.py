@@ -265,7 +265,7 @@ def test_the_unit_notifies_systemd_and_exports_the_metrics_of_the_alerts(unit_ar
 
         rules = yaml.safe_load((DEPLOY / "alerts.yaml").read_text())["groups"][0]["rules"]
         used = {each for rule in rules for each in re.findall(r"trioraft_[^ )]+", rule["expr"])}
-        assert len(used) == 6
+        assert len(used) == 7
         authority, ops = Path(unit_arguments[-1]).parent, str(terminal.directory / "ops")
         assert main(["certificates", "add-client", str(authority), "--name=ops", "--out", ops]) == 0
 

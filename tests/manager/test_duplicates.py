@@ -185,7 +185,12 @@ async def test_a_process_that_one_peer_rejects_leaves_the_others(virtual_time: N
         assert not sees(cluster, 3, 2)
         await cluster.stop(3)
         await cluster.start(3)
-        await eventually(lambda: sees(cluster, 2, 3) and not problems(cluster, 3), seconds=5)
+        # The peers report a duplicate for some time after its last attempt, on every node.
+        await eventually(
+            lambda: sees(cluster, 2, 3) and [*problems(cluster, 3)] == ["peer-duplicate-node"],
+            seconds=5,
+        )
+        await eventually(lambda: not problems(cluster, 3), seconds=40)
 
 
 async def test_an_incarnation_that_another_process_has_used_is_stale(virtual_time: None) -> None:
