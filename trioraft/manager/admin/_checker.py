@@ -46,22 +46,21 @@ class _Queue:
 
     def __init__(self) -> None:
         self._waiting = OrderedDict[Driver, None]()
-        self._has_work = trio.Event()
+        self.is_served = False
         self._takes_newest = False
         self._paid_at = 0.0
 
     def put(self, driver: Driver) -> None:
         self._waiting[driver] = None
-        self._has_work.set()
+
+    def __len__(self) -> int:
+        return len(self._waiting)
 
     def charge(self, seconds: float) -> None:
         self._paid_at = max(self._paid_at, trio.current_time()) + _SHARE * seconds
 
     async def get(self) -> Driver:
-        """Wait until a group is queued and the budget allows its check."""
-        while not self._waiting:
-            self._has_work = trio.Event()
-            await self._has_work.wait()
+        """Wait until the budget allows a check, and take a group. The queue must not be empty."""
         await trio.sleep_until(self._paid_at - _SHARE * _BURST_SECONDS)
         # Alternate between both ends: no group starves, and an active group need not wait behind
         # thousands that have just replayed their logs.
@@ -77,6 +76,7 @@ class StateChecker(Instrument):
         self._used: dict[Driver, None] = {}
         self._has_uses = trio.Event()
         self._queues = [_Queue() for _ in SIZE_CLASSES]
+        self._nursery: trio.Nursery | None = None
         self._permits = threading.Semaphore(_SAMPLES_MAX)
         self._names: dict[type[Replicated], frozenset[str]] = {}
         self._on_use = self._note_use  # one bound method for all groups
@@ -124,7 +124,7 @@ class StateChecker(Instrument):
                 continue
             check.arm()
             if check.is_due and not check.is_running:
-                self._queues[check.size_class].put(driver)
+                self._enqueue(driver, check.size_class)
             self._check_warnings(driver)
 
     def _check_warnings(self, driver: Driver) -> None:
@@ -142,17 +142,26 @@ class StateChecker(Instrument):
     async def run(self) -> None:
         """Run until cancelled."""
         async with trio.open_nursery() as nursery:
-            for queue, timeout in zip(self._queues, _HANGING_SECONDS, strict=True):
-                nursery.start_soon(self._serve, queue, timeout)
-            while True:
-                if not self._used:
-                    self._has_uses = trio.Event()
-                    await self._has_uses.wait()
-                await trio.sleep(INTERVAL)
-                self.poll()
+            self._nursery = nursery
+            try:
+                while True:
+                    if not self._used:
+                        self._has_uses = trio.Event()
+                        await self._has_uses.wait()
+                    await trio.sleep(INTERVAL)
+                    self.poll()
+            finally:
+                self._nursery = None  # a check in a group's task may end later
+
+    def _enqueue(self, driver: Driver, size_class: int) -> None:
+        queue = self._queues[size_class]
+        queue.put(driver)
+        if not queue.is_served and self._nursery is not None:
+            queue.is_served = True
+            self._nursery.start_soon(self._serve, queue, _HANGING_SECONDS[size_class])
 
     async def _serve(self, queue: _Queue, seconds_max: float) -> None:
-        while True:
+        while queue:
             driver = await queue.get()
             check = driver.state_check
             if check is None or check.is_running or driver.leadership.has_stopped:
@@ -162,6 +171,7 @@ class StateChecker(Instrument):
             driver.start_soon(self._check, driver, check, done)
             with trio.move_on_after(seconds_max):
                 await done.wait()
+        queue.is_served = False
 
     async def _check(self, driver: Driver, check: StateCheck, done: trio.Event) -> None:
         size_class = check.size_class
@@ -173,7 +183,7 @@ class StateChecker(Instrument):
         self._queues[check.size_class].charge(seconds)
         self._check_warnings(driver)
         if check.is_due and check.size_class > size_class:
-            self._queues[check.size_class].put(driver)
+            self._enqueue(driver, check.size_class)
         elif check.is_due:
             self._note_use(driver)
 

@@ -280,7 +280,7 @@ class HealthMonitor(Instrument):
         self._sweep: list[GroupId] = []
         self._batch_size = 0
         self._watched_until = -math.inf
-        self._called, self._is_asked = trio.Event(), trio.Event()
+        self._called = trio.Event()
         self.on_doubt: Callable[[GroupId], None] = lambda group_id: None
         """Called when a group becomes suspect, stops or is removed."""
         self.volatility: str | None = None
@@ -323,7 +323,6 @@ class HealthMonitor(Instrument):
         Polls a batch immediately, so that a node that just started is not reported as healthy.
         """
         self._watched_until = trio.current_time() + _WATCHED_SECONDS
-        self._is_asked.set()
         if self._warned:
             self._suspects |= self._warned
             self._warned.clear()
@@ -374,42 +373,39 @@ class HealthMonitor(Instrument):
                 self.event_history.flush()
                 self._poll_batch()
 
-    async def sample_busy_groups(self) -> None:
-        """While reports are being requested, sample write latency and follower lag once a second.
-        Runs until cancelled.
+    async def sample(self) -> None:
+        """Once a second, sweep some running groups, which keeps `troubled` current for the peers.
+        While reports are being requested, also sample write latency and follower lag. Runs until
+        cancelled.
         """
-        busy: list[GroupId] = []
+        busy, unswept = list[GroupId](), list[GroupId]()
         for count in itertools.count():
-            if trio.current_time() >= self._watched_until:
-                self._is_asked = trio.Event()
-                await self._is_asked.wait()
             await trio.sleep(1)
-            first = count % (len(self._busy) or 1)
-            # If no group is busy right now, reuse the previous sample.
-            busy = list(islice(self._busy, first, first + _BUSY)) or busy
+            unswept = unswept or [*self._hosting.running]
+            batch, unswept = unswept[:_SWEPT_PER_SECOND], unswept[_SWEPT_PER_SECOND:]
             with self.logging_errors():
-                running = self._hosting.running
-                groups = [group for group_id in busy if (group := running.get(group_id))]
-                self.behind = {}
-                for group in groups:
-                    self.doubt(group.id)
-                    for node_id, lag in group.lags().items():
-                        self.behind[node_id] = max(lag, self.behind.get(node_id, 0))
-                if groups and (proposal := groups[0].proposals.newest()) is not None:
-                    await self.stages.follow(proposal, groups[0].progress)
+                self._sweep_running(batch)
+                if trio.current_time() < self._watched_until:
+                    first = count % (len(self._busy) or 1)
+                    # If no group is busy right now, reuse the previous sample.
+                    busy = list(islice(self._busy, first, first + _BUSY)) or busy
+                    await self._sample_busy(busy)
 
-    async def sweep_running_groups(self) -> None:
-        """Keep `troubled` current for the peers even if no report is requested, until cancelled."""
-        running, left = self._hosting.running, list[GroupId]()
-        while True:
-            await trio.sleep(1)
-            left = left or [*running]
-            batch, left = left[:_SWEPT_PER_SECOND], left[_SWEPT_PER_SECOND:]
-            with self.logging_errors():
-                for group in filter(None, map(running.get, batch)):
-                    has_recovered = group.id in self._warned and not any(find_warnings(group))
-                    if has_recovered or _may_lag(group):
-                        self.doubt(group.id)
+    def _sweep_running(self, group_ids: list[GroupId]) -> None:
+        for group in filter(None, map(self._hosting.running.get, group_ids)):
+            has_recovered = group.id in self._warned and not any(find_warnings(group))
+            if has_recovered or _may_lag(group):
+                self.doubt(group.id)
+
+    async def _sample_busy(self, group_ids: list[GroupId]) -> None:
+        groups = [*filter(None, map(self._hosting.running.get, group_ids))]
+        self.behind = {}
+        for group in groups:
+            self.doubt(group.id)
+            for node_id, lag in group.lags().items():
+                self.behind[node_id] = max(lag, self.behind.get(node_id, 0))
+        if groups and (proposal := groups[0].proposals.newest()) is not None:
+            await self.stages.follow(proposal, groups[0].progress)
 
     @contextmanager
     def logging_errors(self) -> Iterator[None]:

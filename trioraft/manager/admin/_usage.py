@@ -64,25 +64,29 @@ class GroupUsage(Instrument):
             last_index = self._hosting.running[event.group_id].core.log.last_index
             self._older.setdefault(event.group_id, (trio.current_time(), last_index))
 
-    async def sample(self) -> None:
-        """Sample the logs' lengths, until cancelled."""
+    async def run(self) -> None:
+        """Sample the logs' lengths, and finish the measurements that `update` leaves, until
+        cancelled.
+        """
         while True:
-            await trio.sleep(_WINDOW)
-            now, running = trio.current_time(), self._hosting.running
-            known = self._older | self._newer
-            self._older = {each: known[each] for each in known.keys() & running.keys()}
-            self._newer = {each.id: (now, each.core.log.last_index) for each in running.values()}
-            for gone in self._snapshots.keys() - running.keys() - self._sizes.keys():
-                del self._snapshots[gone]
+            due = trio.current_time() + _WINDOW
+            while trio.current_time() < due:
+                with trio.move_on_at(due):
+                    await self._has_work.wait()
+                if self._has_work.is_set():
+                    self._has_work = trio.Event()
+                    with self._monitor.logging_errors():
+                        await self.complete()
+                    await trio.sleep(_FRESH)
+            self._sample()
 
-    async def measure(self) -> None:
-        """Finish the measurements that `update` leaves, until cancelled."""
-        while True:
-            await self._has_work.wait()
-            self._has_work = trio.Event()
-            with self._monitor.logging_errors():
-                await self.complete()
-            await trio.sleep(_FRESH)
+    def _sample(self) -> None:
+        now, running = trio.current_time(), self._hosting.running
+        known = self._older | self._newer
+        self._older = {each: known[each] for each in known.keys() & running.keys()}
+        self._newer = {each.id: (now, each.core.log.last_index) for each in running.values()}
+        for gone in self._snapshots.keys() - running.keys() - self._sizes.keys():
+            del self._snapshots[gone]
 
     def update(self) -> None:
         """Refresh the rankings. With many changed groups, a later call sees the rest of them."""
