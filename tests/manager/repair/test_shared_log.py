@@ -14,8 +14,10 @@ import trioraft
 from tests.disasters.site import Journal, Site
 from tests.manager.repair.kit import (
     VICTIM,
+    batches,
     cluster,
     corrupt_batch,
+    flip,
     members,
     problems,
     repaired,
@@ -96,6 +98,47 @@ async def test_the_status_names_the_group_that_keeps_the_log(
         assert "trioraft repair solo --node node-1:1 --abandon" in problems(site)["repair-blocked"]
         assert (await site.run("repair")).code == 1
         await stays(site, corrupt, "group 'solo'")
+        assert (await site.run("repair solo --abandon")).code == 0
+        assert (await site.run("delete-group solo --yes")).code == 0
+        await is_sound(site, corrupt, "kv")
+
+
+@pytest.mark.parametrize("place", ["after its tombstone", "in its tombstone"])
+async def test_a_deleted_group_does_not_keep_the_log(
+    tmp_path: Path, monkeypatch: Patch, place: str
+) -> None:
+    async with cluster(tmp_path, monkeypatch, "deleted") as site:
+        await site.any().delete_group("deleted")
+        await site.settle()
+        await site.create("kv", 3)
+        await site.settle()
+        await site.stop([VICTIM])
+        if place == "after its tombstone":
+            corrupt = corrupt_batch(site.ids["kv"], header=True)
+        else:
+            last = max(at for at, groups in batches(FIRST) if site.ids["deleted"] in groups)
+            corrupt = flip(FIRST, last + 20)
+        await site.start([VICTIM])
+        if place == "in its tombstone":  # it looks like a group that the directory has lost
+            await stays(site, corrupt)
+            assert "--abandon" in problems(site)["repair-blocked"]
+            assert (await site.run(f"repair {site.ids['deleted']} --abandon")).code == 0
+        await is_sound(site, corrupt, "kv")
+
+
+async def test_the_last_copy_of_a_group_that_has_shrunk_can_be_abandoned(
+    tmp_path: Path, monkeypatch: Patch
+) -> None:
+    async with cluster(tmp_path, monkeypatch, "solo", "kv") as site:
+        await site.any().resize_group("solo", replicas=1)
+        await site.any().rebalance()
+        await site.settle()
+        assert (await site.any().find_group("solo")).nodes == (VICTIM,)
+        await site.stop([VICTIM])
+        corrupt = corrupt_batch(site.ids["kv"], header=True)
+        await site.start([VICTIM])
+        await stays(site, corrupt, "group 'solo'")
+        assert "--abandon" in problems(site)["repair-blocked"]
         assert (await site.run("repair solo --abandon")).code == 0
         assert (await site.run("delete-group solo --yes")).code == 0
         await is_sound(site, corrupt, "kv")

@@ -43,6 +43,8 @@ class State(enum.IntEnum):
     """It has failed, cannot be opened, or is not a member."""
     DIVERGED = 5
     """Its state machine is halted. It still votes and stores the log."""
+    REMOVED = 6
+    """Only its tombstone is left. A `Survey` omits it."""
 
 
 class Replica(NamedTuple):
@@ -116,7 +118,8 @@ async def survey(
         if page["unready"] is not None:
             found.unready[node_id] = page["unready"]
         for group_id, replica in rows.items():
-            found.replicas[group_id][node_id] = replica
+            if replica.state != State.REMOVED:
+                found.replicas[group_id][node_id] = replica
 
     async def ask(peer: NodeId, address: str) -> None:
         opener = partial(parts.transport.open_client_stream, peer, address)
@@ -165,7 +168,7 @@ async def replica_states(
 def _describe(parts: NodeParts, group_id: GroupId) -> Replica:
     hosting, found = parts.hosting, parts.storage.recovered[group_id]
     if (record := found.record) is None or found.failure is not None:
-        return Replica(State.BROKEN.value)
+        return Replica((State.REMOVED if found.failure is None else State.BROKEN).value)
     is_broken = hosting.failure_of(group_id) is not None
     if (group := hosting.opened.get(group_id)) is not None:
         core = group.core
