@@ -11,6 +11,7 @@ import pytest
 import trio
 
 import trioraft
+from tests.disasters.operator import Operator
 from tests.disasters.site import Journal, Site
 from tests.manager.repair.kit import (
     VICTIM,
@@ -106,6 +107,19 @@ async def test_two_corrupt_replicas_of_three_are_left_alone(
         assert set_aside(1) == set_aside(2) == []
         assert (await site.run("repair kv --timeout 20")).code == 1
         assert set_aside(1) == []
+
+
+async def test_a_group_of_two_is_recovered_as_the_status_says(
+    tmp_path: Path, monkeypatch: Patch
+) -> None:
+    async with cluster(tmp_path, monkeypatch) as site:
+        await site.create("pair", 2)
+        await site.settle()
+        corrupt = await corrupt_snapshots(site, site.ids["pair"], VICTIM)
+        await site.start([VICTIM])
+        await Operator(site).repair()
+        await repaired(site, "pair")
+        assert corrupt in set_aside()
 
 
 async def test_a_replica_that_is_still_restoring_is_not_healthy(

@@ -284,6 +284,12 @@ class Repairer:
             )
             if group_id != DIRECTORY:
                 text += f", or give the group up: `{command_for(self._parts, group_id)} --abandon`"
+        elif health.group and not health.group.has_majority({*self._parts.peers}):
+            text = (
+                "the group has too few other voters to remove it. Stop all nodes and run `trioraft"
+                " recover` with all their data directories (docs/backup.md). The repair then"
+                " continues"
+            )
         else:
             text = (
                 f"the group has no healthy majority without it, because {health.why_not}. Its files"
