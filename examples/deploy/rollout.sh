@@ -5,6 +5,7 @@
 set -euo pipefail
 : "${TIMEOUT:=600}" "${INTERVAL:=2}"
 
+# Exits with 44 if the pod runs a release without the route.
 ok_to_stop() {
   kubectl exec "$1" -- python3 -c '
 import http.client, sys
@@ -13,7 +14,7 @@ token = open("/token/token").read().strip()
 node.request("GET", "/ok-to-stop", headers={"Authorization": f"Bearer {token}"})
 response = node.getresponse()
 print(response.read().decode()[:300])
-sys.exit(response.status != 200)' 2>&1
+sys.exit({200: 0, 404: 44}.get(response.status, 1))' 2>&1
 }
 
 deadline=$((SECONDS + TIMEOUT))
@@ -23,7 +24,7 @@ while true; do
   read -r generation observed replicas wanted <<<"$state"
   pods=$(kubectl get pods -l app=trioraft --no-headers -o \
     'custom-columns=A:.metadata.name,B:.metadata.labels.controller-revision-hash,C:.status.containerStatuses[0].started,D:.status.containerStatuses[0].ready')
-  next='' outdated=() updated=0
+  next='' outdated=() updated=0 unready=()
   while read -r pod revision started ready; do
     if [[ -z $pod ]]; then
       continue
@@ -31,6 +32,7 @@ while true; do
       [[ $ready != true ]] || updated=$((updated + 1))
     elif [[ $started == true ]]; then
       outdated+=("$pod")
+      [[ $ready == true ]] || unready+=("$pod")
     else
       next=$pod  # it does not vote, so no group needs it
     fi
@@ -44,7 +46,8 @@ while true; do
     exit 0
   elif [[ -z $next ]] && ((updated + ${#outdated[@]} == replicas)); then
     for pod in "${outdated[@]}"; do
-      if reason=$(ok_to_stop "$pod"); then
+      # A pod that cannot answer may stop if all the others are ready.
+      if reason=$(ok_to_stop "$pod") || [[ $? == 44 && ${unready[*]:-$pod} == "$pod" ]]; then
         next=$pod
         break
       fi

@@ -165,7 +165,8 @@ kubectl() {
     "get statefulset") echo 2 2 3 new ;;
     "get pods") cat pods ;;
     "delete pod") echo "$3" >> deleted; sed -i "s/^$3 .*/$3 new true $NEW_IS_READY/" pods ;;
-    exec*) [[ $2 == "$SAFE" || -s deleted && -n $SAFE ]] ;;
+    exec*) [[ $SAFE != no-route ]] || return 44
+      [[ $2 == "$SAFE" || -s deleted && -n $SAFE ]] ;;
   esac
 }
 """
@@ -178,6 +179,8 @@ kubectl() {
         ("true", "b", "false", "b", 1),
         ("true", "", "true", "", 1),
         ("false", "", "true", "c", 1),
+        ("true", "no-route", "true", "cab", 0),
+        ("true", "no-route", "false", "c", 1),
     ],
 )
 def test_a_rollout_deletes_only_pods_that_may_stop(
