@@ -12,14 +12,12 @@ from typing import Final
 
 import trio
 
-from .._errors import GroupNotFoundError, NotAllowedError, RaftError
+from .._errors import GroupNotFoundError, RaftError
 from .._types import NOTHING, GroupId
-from ..client import Connection
 from ..manager import DIRECTORY, StoredDirectory
 from ..storage import DirectoryReport, inspect_directory
 from ..wire import SnapshotBytesError
 from ._arguments import loose_id
-from ._node import read_groups
 from ._output import listed, progress
 
 _NAMES_SHOWN: Final = 20
@@ -105,17 +103,3 @@ async def ids_in_directories(
     """Resolve names with the most up-to-date group directory in these data directories."""
     inspected = [await inspect_with_names(path) for path in directories if has_name(groups)]
     return ids_by_names(groups, newest_names(inspected), listed(directories))
-
-
-async def ids_on_node(groups: Sequence[GroupId | str], connection: Connection) -> list[GroupId]:
-    """Resolve the names of groups that a node hosts."""
-    names = dict[str, GroupId]()
-    if has_name(groups):
-        try:
-            rows = await read_groups(connection)
-        except NotAllowedError:  # the client may only access some groups
-            rows = [await connection.call("find-group", g) for g in groups if isinstance(g, str)]
-            names = {row["name"]: row["id"] for row in rows}
-        else:
-            names = {row["name"]: row["group"] for row in rows if "name" in row}
-    return ids_of(groups, names, f"the groups of node {connection.node_id}")

@@ -17,7 +17,6 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
-from functools import partial
 from typing import Any, Final, TypeVar
 
 import trio
@@ -38,7 +37,6 @@ from ..client import (
     Link,
     PlacedGroup,
     Proxies,
-    connect_peer,
     in_batches,
 )
 from ..replicated import Calls, Replicated
@@ -254,8 +252,7 @@ class _NodePool(ConnectionPool):
         parts = self._parts
         for node_id, known in parts.book.addresses().items():
             if known == address:
-                opener = partial(parts.transport.open_client_stream, node_id, address)
-                return connect_peer(opener, address, parts.identity.cluster_id, node_id)
+                return parts.connect(node_id, address)
         raise TransportError("away", None, f"node {parts.node_id} knows no peer at {address}")
 
 

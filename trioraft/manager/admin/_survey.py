@@ -19,7 +19,6 @@ import trio
 
 from ..._errors import RaftError, UnknownMethodError
 from ..._types import GroupId, Index, NodeId
-from ...client import connect_peer
 from .._parts import NodeParts
 from ._report import why_not_ready
 
@@ -122,10 +121,9 @@ async def survey(
                 found.replicas[group_id][node_id] = replica
 
     async def ask(peer: NodeId, address: str) -> None:
-        opener = partial(parts.transport.open_client_stream, peer, address)
         try:
             with trio.fail_after(SURVEY_SECONDS):
-                async with connect_peer(opener, address, parts.identity.cluster_id, peer) as link:
+                async with parts.connect(peer, address) as link:
                     await collect(peer, partial(link.call, "replica-states"))
         except UnknownMethodError:
             found.silent[peer] = "runs an older release, which cannot report its replicas"

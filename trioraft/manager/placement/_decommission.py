@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from contextlib import suppress
-from functools import partial
 from typing import Final, cast
 
 import attrs
@@ -32,7 +31,6 @@ from ...client import (
     STALL_SECONDS,
     PlannedMove,
     Progress,
-    connect_peer,
     describe_blocked,
 )
 from .._config import PlacementConfig
@@ -249,10 +247,9 @@ async def survey_groups(parts: NodeParts, node_id: NodeId) -> set[GroupId]:
     found, busy = {*groups_with(parts, node_id)}, list[NodeId]()
 
     async def ask(peer: NodeId, address: str) -> None:
-        opener = partial(parts.transport.open_client_stream, peer, address)
         try:
             with trio.fail_after(_ASK_SECONDS):
-                async with connect_peer(opener, address, parts.identity.cluster_id, peer) as link:
+                async with parts.connect(peer, address) as link:
                     found.update(await link.call("groups-with", node_id))
         except (BusyError, trio.TooSlowError):
             busy.append(peer)

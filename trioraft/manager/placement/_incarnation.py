@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from functools import partial
 from typing import Final
 
 import trio
 
 from ..._errors import RaftError
 from ..._types import DIRECTORY, GroupKey, NodeId
-from ...client import connect_peer
 from .._parts import NodeParts
 from .._replicas import check_incarnation
 
@@ -22,9 +20,8 @@ async def directory_key(parts: NodeParts) -> GroupKey:
     keys = [GroupKey(DIRECTORY)]
 
     async def ask(peer: NodeId, address: str) -> None:
-        opener = partial(parts.transport.open_client_stream, peer, address)
         with trio.move_on_after(_ASK_SECONDS), suppress(RaftError):  # it has none, or just died
-            async with connect_peer(opener, address, parts.identity.cluster_id, peer) as connection:
+            async with parts.connect(peer, address) as connection:
                 found = await connection.call("object", DIRECTORY)
             if isinstance(found, dict) and found.get("leader") is not None:
                 check_incarnation(found.get("incarnation", 0))

@@ -24,7 +24,6 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
-from functools import partial
 from itertools import chain
 from typing import Any, Final, cast
 
@@ -33,7 +32,7 @@ import trio
 
 from ..._errors import PlacementError, RaftError, StorageError, explain, name_nodes
 from ..._types import DIRECTORY, PLACED_IDS, EntryId, GroupId, GroupKey, NodeId
-from ...client import Connection, connect_peer
+from ...client import Connection
 from ...storage import EVERY_NUMBER, REMEMBERED_SECONDS, Repair, SetAside
 from .._parts import NodeParts
 from ..admin._survey import survey
@@ -371,8 +370,7 @@ class Repairer:
 
         async def _keep(peer: NodeId, task_status: trio.TaskStatus[Connection]) -> None:
             address = parts.book.addresses().get(peer, "")
-            opener = partial(parts.transport.open_client_stream, peer, address)
-            async with connect_peer(opener, address, parts.identity.cluster_id, peer) as link:
+            async with parts.connect(peer, address) as link:
                 task_status.started(link)
                 await trio.sleep_forever()
 
