@@ -462,7 +462,7 @@ async def open_manager(
                     await runtime.joiner.start(groups)
                     if placement is not None:
                         await manager.placement.start(groups)
-                    groups.start_soon(runtime.repairer.run)
+                    groups.start_soon(runtime.repairer.run)  # noqa: ASYNC113  # nothing awaits it
                     try:
                         yield manager
                     except BaseException as error:  # noqa: BLE001, ASYNC103  # re-raised below

@@ -68,7 +68,7 @@ class GroupUsage(Instrument):
         """Sample the logs' lengths, and finish the measurements that `update` leaves, until
         cancelled.
         """
-        while True:
+        while True:  # noqa: ASYNC913  # the inner loop runs at least once
             due = trio.current_time() + _WINDOW
             while trio.current_time() < due:
                 with trio.move_on_at(due):
