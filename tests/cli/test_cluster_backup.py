@@ -180,7 +180,9 @@ async def test_a_restore_onto_other_nodes(
             assert on_disk == list(group.nodes)
         if len(ids) == 6:
             assert {row["load"] for row in directory.nodes.values()} == {3}
-        assert [node_report(each)["problems"] for each in new.managers.values()] == [[]] * len(ids)
+        for manager in new.managers.values():
+            kinds = [each["kind"] for each in node_report(manager)["problems"]]
+            assert kinds == (["too-few-replicas"] if len(ids) < 3 else [])
         assert [each for each in caplog.messages if "placement" in each] == []
         assert (await new.create("later", 5, replicas=1)).id >= highest
         if len(ids) > 3:

@@ -82,6 +82,7 @@ def test_every_logger_has_the_filter() -> None:
     sources = "".join(path.read_text() for path in Path(trioraft.__file__).parent.rglob("*.py"))
     names = set(re.findall(r"getLogger\((.*?)\)", sources))
     known = {f'"trioraft.{name}"' for name in LOGGERS} | {'"trioraft"', 'f"trioraft.{name}"'}
+    known.add("logger")  # `repeat_with_names` reuses the logger of a filtered record
     assert names - known == {'"quic"'}  # aioquic's, which `serve` only silences
 
 
