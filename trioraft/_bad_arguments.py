@@ -18,9 +18,9 @@ Python 3.11 and 3.14 that raise another exception. The others are left out on pu
 from __future__ import annotations
 
 import errno
+import functools
 import importlib.util
 import stat
-import sys
 import traceback
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -31,23 +31,39 @@ _NO_SUCH_FILE: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.EISDIR, err
 _COMMON_ZONE: Final = "America/New_York"
 """In every time zone database. Minimal hosts have UTC alone."""
 
-_FRAMES_PER_IMPORT: Final = 3
-"""The least stack depth that importing a package takes for each of its parents."""
+_ZONE_DEPTH_MAX: Final = 16
+"""The most separators in a key that is looked up in ``tzdata``. Real keys have up to two."""
+
+
+@functools.cache
+def limit_zone_depth() -> None:
+    """Make `zoneinfo` report a very deep key as unknown, in the whole process.
+
+    It imports a package for each part of the key, recursively. So from about 230 parts, the depth
+    of the caller's stack decides between `ZoneInfoNotFoundError` and `RecursionError`. Accepting
+    the latter as a result would let replicas diverge in a command that handles the former.
+    """
+    common: Any = importlib.import_module("zoneinfo._common")
+    load = common.load_tzdata
+
+    def load_tzdata(key: object) -> Any:
+        if isinstance(key, str) and key.count("/") + key.count(".") > _ZONE_DEPTH_MAX:
+            raise common.ZoneInfoNotFoundError(f"No time zone found with key {key}")
+        return load(key)
+
+    common.load_tzdata = load_tzdata
 
 
 def _is_unknown_zone(error: BaseException, variables: Mapping[str, Any]) -> bool:
     """Judge an error from the search for a time zone in the package ``tzdata``.
 
     `zoneinfo` replaces most of them by `ZoneInfoNotFoundError`. It lets through those for a key
-    that is too long or too deep, and in older versions of Python that for a directory.
+    that is too long, and in older versions of Python that for a directory.
     """
     if not isinstance(key := variables.get("key"), str):
         return False
     if isinstance(error, ModuleNotFoundError):
         is_of_the_key = (error.name or "").partition(".")[0] == "tzdata"
-    elif isinstance(error, RecursionError):
-        parents = key.rpartition("/")[0].replace(".", "/").count("/")
-        is_of_the_key = parents * _FRAMES_PER_IMPORT >= sys.getrecursionlimit()
     else:
         is_of_the_key = isinstance(error, OSError) and error.errno in _NO_SUCH_FILE
     if not is_of_the_key:

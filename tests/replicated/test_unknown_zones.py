@@ -131,6 +131,7 @@ def is_result(code: Callable[[], object]) -> bool:
 
 @pytest.mark.parametrize("host", ["system", "package"], indirect=True)
 async def test_a_bad_key_is_a_result(host: Path) -> None:
+    _bad_arguments.limit_zone_depth()  # as a node does
     OneLog(zones := Zones(), Zones())
     for key in BAD_KEYS:
         with pytest.raises(ValueError, match="unknown time zone"):
@@ -249,6 +250,19 @@ async def test_a_replica_that_stopped_without_zones_resumes_with_them(
                 with pytest.raises(CommandFailedError, match="function raised"):
                     await group.machine.in_sql("Europe/Pariss")
             assert await call("Europe/Paris") == "Europe/Paris"
+
+
+@pytest.mark.parametrize("host", ["system", "package"], indirect=True)
+async def test_a_deep_key_is_unknown_at_any_stack_depth(
+    virtual_time: None, host: Path, tmp_path: Path
+) -> None:
+    with trio.fail_after(120):
+        async with node(tmp_path) as manager:
+            group, _ = await start(manager, Zones)
+            for parts in range(10, 600, 30):
+                for key in ("a/" * parts + "b", "a." * parts + "a/b"):
+                    with pytest.raises(CommandFailedError, match="raised ZoneInfoNotFoundError"):
+                        await group.machine.unchecked(key)
 
 
 @pytest.mark.parametrize("level", [0, 4])

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import attrs
 import trio
 
+from .._bad_arguments import limit_zone_depth
 from .._errors import (
     StateMachineError,
     StorageError,
@@ -132,6 +133,7 @@ class Applier:
         inbox: Inbox,
         host: Host,
     ) -> None:
+        limit_zone_depth()
         self._key, self._node_id = key, host.node_id
         self._machine, self._codec = machine, codec
         # What the library keeps for a replicated object.
