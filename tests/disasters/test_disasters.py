@@ -20,6 +20,7 @@ import trio
 from tests.disasters.history import History
 from tests.disasters.operator import Operator
 from tests.disasters.site import COPY, Site, open_site
+from tests.manager.repair.kit import batches, flip
 from trioraft._types import DIRECTORY
 
 
@@ -124,7 +125,43 @@ async def running_copy(scene: Scene) -> None:
         await site.start(restarted)
 
 
-DISASTERS = [one_lost_disk, several_lost_disks, several_lost_disks, restored_backup, running_copy]
+async def corrupt_file(scene: Scene) -> None:
+    """A byte flips in a node's log or in a snapshot, but not in the only copy of a group."""
+    site, history, rng = scene.site, scene.history, scene.site.rng
+    victim = rng.choice(site.node_ids)
+    held = {group.id: group for group in await site.any().list_groups() if victim in group.nodes}
+    last_copies = {each for each in held if len(held[each].nodes) == 1}
+    group_id = rng.choice([DIRECTORY, *sorted(held.keys() - last_copies)])
+    await site.up[victim].get_group(group_id).snapshot()
+    await history.write_all([*history.required])
+    serving = await scene.serving([victim])
+    await scene.stop([victim])
+    snapshots = Path(f"d{victim}/group-{group_id}/snapshots").glob("*.snap")
+    places = [(max(snapshots, key=lambda each: int(each.name.partition("-")[0])), 80)]
+    log = max(Path(f"d{victim}/wal").glob("*.wal"))
+    # A corrupt last batch cannot be told from a torn one.
+    if found := [(at, ids) for at, ids in batches(log)[1:-1] if last_copies.isdisjoint(ids)]:
+        start, ids = rng.choice(found)
+        places.append((log, start + 72 + 8 * len(ids)))
+        if not last_copies:  # a corrupt header affects all groups
+            places.append((log, start + 20))
+    path, offset = rng.choice(places)
+    site.note(f"DISASTER: byte {offset} of {path} flips. The node has {[*held.values()]}")
+    flip(path, offset)
+    await site.start([victim])
+    await history.write_all(serving)
+    if rng.random() < 0.4:
+        await trio.sleep(rng.uniform(0, 4))
+        await scene.stop([victim])
+        await site.start([victim])
+
+
+DISASTERS = [
+    one_lost_disk,
+    *[several_lost_disks, corrupt_file] * 2,
+    restored_backup,
+    running_copy,
+]
 
 
 async def check(scene: Scene) -> None:
