@@ -26,6 +26,7 @@ from tests.manager.repair.kit import (
 )
 from trioraft._types import DIRECTORY, NOTHING
 from trioraft.storage import _cleaner
+from trioraft.transport import Caller
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
@@ -81,6 +82,25 @@ async def test_corruption_that_could_hide_any_group_costs_all(
         await is_sound(site, corrupt, "kv", "other")
         for group_id in (DIRECTORY, site.ids["kv"], site.ids["other"]):
             assert members(site, group_id)[VICTIM] > NOTHING
+
+
+@pytest.mark.parametrize("header", [False, True])
+async def test_clients_pass_over_a_node_with_a_corrupt_log(
+    tmp_path: Path, monkeypatch: Patch, header: bool
+) -> None:
+    async with cluster(tmp_path, monkeypatch, "kv", auto_repair=False) as site:
+        await site.stop([VICTIM])
+        corrupt_batch(site.ids["kv"], header=header)
+        await site.start([VICTIM])
+        for method, rest in (("object", []), ("read", [b"", "stale"])):
+            with pytest.raises(trioraft.GroupStoppedError, match="corrupt"):  # clients retry it
+                await site.up[VICTIM].service.call(
+                    Caller("test"), method, [site.ids["kv"], *rest], None
+                )
+        async with site.connect(["node-1:1"]) as client:
+            assert await client.open("kv", Journal).add(2) == [1, 2]
+        assert (await site.run("call kv add 3")).code == 0
+        assert (await site.run("backup all.backup")).code == 0
 
 
 async def test_the_status_names_the_group_that_keeps_the_log(

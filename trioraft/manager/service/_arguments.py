@@ -4,7 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
-from ..._errors import ConfigError, GroupNotFoundError, NotReplicatedError, RaftError, repr_of
+from ..._errors import (
+    ConfigError,
+    GroupNotFoundError,
+    GroupStoppedError,
+    NotReplicatedError,
+    RaftError,
+    StorageError,
+    repr_of,
+)
 from ..._types import GroupId, GroupKey
 from ...group import RaftGroup
 from ...replicated import Replicated
@@ -30,8 +38,16 @@ def object_of(group: RaftGroup) -> Replicated:
     return group.machine
 
 
+def replica_of(parts: NodeParts, group_id: GroupId) -> RaftGroup:
+    """Return the local replica. If it is unreadable, the error makes a client try another node."""
+    try:
+        return parts.replicas.get(group_id)
+    except StorageError as error:
+        raise GroupStoppedError(group_id, error) from error
+
+
 def group_of(parts: NodeParts, group_id: GroupId, incarnation: int | None) -> RaftGroup:
-    group = parts.replicas.get(group_id)
+    group = replica_of(parts, group_id)
     if not isinstance(incarnation, int | None):
         raise ConfigError(f"an incarnation must be an integer, not {repr_of(incarnation)}")
     if incarnation not in {None, group.key.incarnation}:

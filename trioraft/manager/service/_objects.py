@@ -11,7 +11,7 @@ from ..._types import GroupId
 from ...group import driver_of
 from ...replicated import Replicated, calls_of, library_method
 from .._parts import NodeParts
-from ._arguments import object_of
+from ._arguments import object_of, replica_of
 
 _QUOTA_SECONDS: Final = 600.0
 """The timeout of a quota call. The first one measures the whole state."""
@@ -19,7 +19,7 @@ _QUOTA_SECONDS: Final = 600.0
 
 def describe_object(parts: NodeParts, group_id: GroupId) -> dict[str, Any]:
     """Return what a client needs to know before it can call the object of a group."""
-    group = parts.replicas.get(group_id)
+    group = replica_of(parts, group_id)
     machine = object_of(group)
     addresses, exchange = parts.book.addresses(), calls_of(machine).exchange
     lock = exchange and exchange.transactions.locked()
@@ -41,7 +41,7 @@ def describe_object(parts: NodeParts, group_id: GroupId) -> dict[str, Any]:
 
 async def current_object(parts: NodeParts, group_id: GroupId) -> dict[str, Any]:
     """Like `describe_object`, after a read barrier."""
-    await driver_of(parts.replicas.get(group_id)).requests.wait_barrier()
+    await driver_of(replica_of(parts, group_id)).requests.wait_barrier()
     return describe_object(parts, group_id)
 
 

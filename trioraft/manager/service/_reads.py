@@ -13,7 +13,7 @@ from ...group import AppliedEntry, LocalGroup, RaftGroup, ReadLevel, driver_of, 
 from ...replicated import calls_of, convert_question
 from ...replicated.exchange import Handover
 from .._parts import NodeParts
-from ._arguments import check_index, group_of, object_of
+from ._arguments import check_index, group_of, object_of, replica_of
 from ._plans import is_for_outcome
 
 _BEHIND_MAX: Final = 0.25
@@ -32,7 +32,7 @@ async def read(
     Args:
         after: an index that the client has already seen. The result never reflects an older state.
     """
-    group = parts.replicas.get(group_id)
+    group = replica_of(parts, group_id)
     question = await _converted(group, question)
     if level != "stale":
         return [await group.read(question, level=level), 0]

@@ -49,7 +49,7 @@ from .._config import Right, Rights
 from .._operations import Operations
 from . import _plans
 from ._access import Access, covers
-from ._arguments import object_of, recreated_error
+from ._arguments import object_of, recreated_error, replica_of
 from ._converter import RequestConverter
 from ._long_checks import LongChecks, WalkFunction
 from ._methods import METHODS, Method
@@ -287,7 +287,7 @@ class NodeService:
         """Validate a request, and return its group and the payload to submit."""
         self._check_ask(caller, request)
         key, kind, payload = request.group, request.kind, request.payload
-        group = self._parts.replicas.get(key.group_id)
+        group = replica_of(self._parts, key.group_id)
         machine = object_of(group)
         if group.key != key:
             raise recreated_error(self._parts, group, key)
