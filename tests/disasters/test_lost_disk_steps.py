@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import random
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 import trio
 
-from tests.disasters.site import COPY, open_site
+from tests.disasters.site import COPY, Journal, address_of, open_site
 from tests.manager.cluster import eventually
 from tests.manager.placement.test_placement import Jobs, directory_of, placing
 from tests.manager.test_duplicates import problems
 from tests.manager.test_fence import lose_disks
+from trioraft import RaftError
 from trioraft.manager import why_not_ready
 
 
@@ -85,3 +87,21 @@ async def test_members_report_the_lost_disk_of_a_node_that_cannot_join(
         await site.try_start([3])
         assert 3 not in site.up
         assert "Node 3 has lost its disk" in (await site.run("status", 1)).out
+
+
+async def test_a_copy_does_not_serve_a_group_of_one_before_it_is_rejected(
+    virtual_time: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with open_site(tmp_path, monkeypatch, 3, random.Random(1)) as site:
+        await site.create("solo", 1)
+        shutil.copytree("d1", f"d{COPY + 1}")
+        await site.write("solo")
+        await trio.sleep(0.1)  # so that the next heartbeat is not due at once
+        await site.start([COPY + 1])
+        async with site.connect([address_of(COPY + 1)]) as client:
+            with trio.move_on_after(5), suppress(RaftError):
+                assert await client.open(site.ids["solo"], Journal).add(3) == [1, 2, 3]
+        await site.stop([*site.up])
+        await site.start([1])  # without its peers, the original serves after a timeout
+        async with site.connect([address_of(1)]) as client:
+            assert (await client.open(site.ids["solo"], Journal).add(4))[:2] == [1, 2]

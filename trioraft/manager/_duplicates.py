@@ -21,8 +21,9 @@ from typing import Final, NamedTuple
 
 import attrs
 
-from .._errors import TransportError, name_nodes
+from .._errors import BusyError, TransportError, name_nodes
 from .._types import Millis, NodeId
+from ..group import RaftGroup
 from ..transport import UNDECIDED, Identity
 from ..wire import NO_STORE
 from ._clock import NodeClock
@@ -71,6 +72,8 @@ class Duplicates:
         """The peers that have rejected this process as a duplicate."""
         self._superseded = dict[NodeId, Millis]()
         """When each peer last rejected this process because it has seen a later one."""
+        self._unconfirmed_until = self._now() + self._timeout if given.record.incarnation > 1 else 0
+        """Until when this process may be a copy that awaits its rejection, or 0."""
 
     def check(self, peer: Identity) -> str | None:
         """Return the reason to reject a process that has the expected store id, or None."""
@@ -139,6 +142,9 @@ class Duplicates:
 
     # Responses to this node's hellos.
 
+    def accepted(self) -> None:
+        self._unconfirmed_until = 0
+
     def rejected_by(self, peer: NodeId, code: str) -> None:
         if code == "duplicate-node":
             self.rejecting.add(peer)
@@ -178,6 +184,15 @@ class Duplicates:
         if self.rejecting:
             text = f"this process is a duplicate of node {self._me}: {self.why_withdrawn()}"
             raise TransportError("is-duplicate", self._me, text)
+
+    def check_confirmed(self, group: RaftGroup) -> None:
+        """Raise if a group needs no peer to commit, and this process may yet prove to be a copy."""
+        if not self._unconfirmed_until:
+            return
+        if self._now() >= self._unconfirmed_until:
+            self._unconfirmed_until = 0
+        elif self._peers and group.status().voters == {self._me}:
+            raise BusyError(f"node {self._me} has just started, and waits for its peers: retry")
 
     def duplicated(self) -> list[NodeId]:
         """Return the peers whose id a second process claims."""

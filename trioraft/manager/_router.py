@@ -175,6 +175,7 @@ class Router:
                 self._reconnect(each)
 
     def accepted_by(self, peer: Identity) -> None:
+        self._duplicates.accepted()
         self._fence.accepted_by(peer)
 
     def _reason_against(self, peer: Identity) -> str | None:

@@ -33,6 +33,7 @@ async def read(
         after: an index that the client has already seen. The result never reflects an older state.
     """
     group = replica_of(parts, group_id)
+    parts.duplicates.check_confirmed(group)
     question = await _converted(group, question)
     if level != "stale":
         return [await group.read(question, level=level), 0]

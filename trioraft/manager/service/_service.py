@@ -288,6 +288,7 @@ class NodeService:
         self._check_ask(caller, request)
         key, kind, payload = request.group, request.kind, request.payload
         group = replica_of(self._parts, key.group_id)
+        self._parts.duplicates.check_confirmed(group)
         machine = object_of(group)
         if group.key != key:
             raise recreated_error(self._parts, group, key)
