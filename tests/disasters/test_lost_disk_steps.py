@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 import shutil
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -15,7 +14,6 @@ from tests.manager.cluster import eventually
 from tests.manager.placement.test_placement import Jobs, directory_of, placing
 from tests.manager.test_duplicates import problems
 from tests.manager.test_fence import lose_disks
-from trioraft import RaftError
 from trioraft.manager import why_not_ready
 
 
@@ -99,9 +97,9 @@ async def test_a_copy_does_not_serve_a_group_of_one_before_it_is_rejected(
         await trio.sleep(0.1)  # so that the next heartbeat is not due at once
         await site.start([COPY + 1])
         async with site.connect([address_of(COPY + 1)]) as client:
-            with trio.move_on_after(5), suppress(RaftError):
+            with trio.fail_after(30):  # the client moves on to the original
                 assert await client.open(site.ids["solo"], Journal).add(3) == [1, 2, 3]
         await site.stop([*site.up])
         await site.start([1])  # without its peers, the original serves after a timeout
         async with site.connect([address_of(1)]) as client:
-            assert (await client.open(site.ids["solo"], Journal).add(4))[:2] == [1, 2]
+            assert (await client.open(site.ids["solo"], Journal).add(4)) == [1, 2, 3, 4]

@@ -123,8 +123,11 @@ class ClientPool(ConnectionPool):
 
     async def _poll(self, contact: Contact) -> None:
         was_cut_off = contact.is_cut_off
-        with suppress(RaftError):  # a lost connection is noticed where it is kept
+        try:
             await contact.poll()
+        except RaftError as error:  # a lost connection is noticed where it is kept
+            if isinstance(error, TransportError) and error.kind in ("fenced", "is-duplicate"):
+                contact.scope.cancel()  # it takes the place of the real node with its id
         contact.is_polling = False
         if contact.is_cut_off and not was_cut_off:
             logger.info("node %d is cut off from the others", contact.connection.node_id)
