@@ -139,6 +139,7 @@ class Nothing:
 
     node_id, nursery = 1, None
     fence = SimpleNamespace(check=lambda: None)
+    duplicates = SimpleNamespace(check_own=lambda: None)
 
 
 async def ask(clients: dict[str, Rights], name: str | None, method: str, *arguments: Any) -> Any:
