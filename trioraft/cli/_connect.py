@@ -301,11 +301,18 @@ async def _look_up(connection: Connection, name: str) -> FoundGroup:
 async def _locate(connection: Connection, name: str) -> FoundGroup:
     """Look up a name, in the node's own replica of the group directory if that has no quorum."""
     try:
-        row = (await connection.call("locate-group", name))["group"]
+        found = await connection.call("locate-group", name)
+        row, is_current = found["group"], found["is_current"]
     except ConfigError:  # the node is older, or this fails in the same way
-        row = await connection.call("find-group", name)
+        row, is_current = await connection.call("find-group", name), True
     if row is None and name == "directory":
         return FoundGroup(DIRECTORY, name, [connection.node_id])
+    if row is None and not is_current:
+        raise GroupNotFoundError(
+            f"node {connection.node_id} cannot tell whether there is a group {name!r}, because no"
+            " leader has confirmed its group directory: try again, or run `trioraft explain"
+            " directory`"
+        )
     if row is None:
         raise GroupNotFoundError(
             f"there is no group {name!r} in the group directory of node {connection.node_id}:"

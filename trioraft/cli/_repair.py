@@ -47,8 +47,9 @@ async def repair(options: Namespace) -> int:
         state = "cannot finish the repair" if report["is_stuck"] else "continues the repair"
         headline = f"node {node_id} {state}"
     elif count:
+        verb = "given up or repaired" if options.abandon else "repaired"
         headline = (
-            f"node {node_id} has repaired {count:,} replica{'s' * (count > 1)}; the corrupt files"
+            f"node {node_id} has {verb} {count:,} replica{'s' * (count > 1)}; the corrupt files"
             f" are in {report['set_aside']}"
         )
     else:

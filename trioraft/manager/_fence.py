@@ -138,6 +138,8 @@ class Fence:
         self.objections = dict(self._binding)
         """Those, and the recent ones that are only reported."""
         self._heard_at = dict[NodeId, float]()
+        self._handshakes = dict[NodeId, Identity]()
+        """The handshakes that objected, to compare again after a repair of the directory."""
         self._overruled = set[NodeId]()
         """Peers that cannot fence this process, because of `lift`."""
         self._met = {peer for peer in records.node_ids() if book.store_of(peer) is not None}
@@ -150,6 +152,8 @@ class Fence:
         """Note what the handshake of a peer shows."""
         if (objection := self._objection_of(peer)) is not None:
             self._note(peer.node_id, objection)
+            if peer.node_id in self.objections:
+                self._handshakes[peer.node_id] = peer
 
     def knows_other_store(self, peer: Identity) -> bool:
         """Return whether a peer's hello expects another store id of this node."""
@@ -169,7 +173,7 @@ class Fence:
             self._drop(node_id)
 
     def _objection_of(self, peer: Identity) -> Objection | None:
-        ours, theirs = self.origin, peer.origin
+        ours, theirs = self._current_origin(), peer.origin
         if self.knows_other_store(peer):
             return Objection.STORE
         if not (ours.genesis and theirs.genesis):
@@ -178,6 +182,20 @@ class Fence:
             return Objection.RECOVERED
         is_other = theirs.directory == ours.directory and theirs.genesis != ours.genesis
         return Objection.VOTERS if is_other else None
+
+    def _current_origin(self) -> Origin:
+        """Return `origin`, unless a repair has since replaced the directory with a later one."""
+        key = self._hosting.key_of(DIRECTORY)
+        is_replaced = key is not None and key.incarnation > self.origin.directory
+        return _origin_of(self._given) if self.origin.genesis and is_replaced else self.origin
+
+    def _is_outdated(self, peer: NodeId) -> bool:
+        """Return whether this node has joined the recovered directory of an objecting peer."""
+        return (
+            self.objections[peer] is Objection.RECOVERED
+            and peer in self._handshakes
+            and self._objection_of(self._handshakes[peer]) is None
+        )
 
     def _note(self, peer: NodeId, objection: Objection) -> None:
         if peer not in self.objections and len(self.objections) >= _OBJECTIONS_MAX:
@@ -189,7 +207,7 @@ class Fence:
         self._changed.set()
 
     def _drop(self, peer: NodeId) -> None:
-        for each in (self.objections, self._binding, self._heard_at):
+        for each in (self.objections, self._binding, self._heard_at, self._handshakes):
             each.pop(peer, None)
         self._changed.set()
 
@@ -224,6 +242,13 @@ class Fence:
         if (group := self._local.group) is None:
             return False
         status, directory = group.status(), self._local.directory
+        # A recovery leaves a survivor's corrupt replica to the repair, which a fence would prevent.
+        # Until the snapshot is restored, it may still turn out to be corrupt.
+        if self.objections[peer] is Objection.RECOVERED and (
+            isinstance(group.failure, StorageError)
+            or (group.failure is None and status.applied_index < status.snapshot.index)
+        ):
+            return False
         if 2 * len(status.voters & self.objections.keys()) > len(status.voters):
             return True
         is_current = status.leader is not None and status.applied_index == status.last_index
@@ -260,6 +285,7 @@ class Fence:
         while True:
             for peer in list(self.objections):
                 is_old = trio.current_time() - self._heard_at.get(peer, 0) > RECENT / 1000
+                is_old = is_old or self._is_outdated(peer)
                 is_kept = peer in self._binding and (self.is_up or self._local.group is None)
                 if self._book.has_forgotten(peer) or (is_old and not is_kept):
                     self._drop(peer)

@@ -15,7 +15,7 @@ import trio
 from .._errors import GroupNotFoundError
 from .._types import DIRECTORY, GroupId
 from ._parts import NodeParts
-from .admin._cluster_problems import describe_loss
+from .admin._cluster_problems import TOO_FEW_REPLICAS, describe_loss, describe_shortfall
 from .admin._report import Report, group_report
 from .placement._directory import DIRECTORY_NAME
 
@@ -68,6 +68,9 @@ def _row(parts: NodeParts, group_id: GroupId) -> Report:
     if lost and lost.is_certain and (trouble is None or trouble["kind"] == "no-leader"):
         text = describe_loss(lost)
         trouble = {"kind": "no-majority", "text": text, "answers": False, "since": None}
+    elif trouble is None and (short := parts.census.short.get(group_id)):
+        text = describe_shortfall(parts, short)
+        trouble = {"kind": TOO_FEW_REPLICAS, "text": text, "answers": True, "since": None}
     return {
         "group": group_id,
         "name": DIRECTORY_NAME if group_id == DIRECTORY else placed and placed["name"],

@@ -42,6 +42,11 @@ UNFINISHED = "unfinished"
 or restore is unfinished (see `offline`), and the node must not start.
 """
 
+_CORRUPT_ADVICE = (
+    "Undo any edit. Otherwise move the whole directory away and keep it, and replace the node as if"
+    " it had lost its disk (docs/troubleshooting.md)"
+)
+
 _CHECKSUM_LINE = re.compile(rb'^checksum = "([0-9a-f]{8})"\n\Z', re.MULTILINE)
 
 
@@ -142,12 +147,11 @@ def parse_node_file(data: bytes, path: str) -> NodeFile:
             raise StorageError("format", path, text)
         match = _CHECKSUM_LINE.search(data)
         if match is None or int(match[1], 16) != zlib.crc32(data[: match.start()]):
-            raise CorruptLogError(
-                path, 0, "the file does not match its checksum: it was edited, or is corrupt"
-            )
+            text = "the file does not match its checksum: it was edited, or is corrupt"
+            raise CorruptLogError(path, 0, f"{text}. {_CORRUPT_ADVICE}")
         return _node_file(document)
     except (UnicodeDecodeError, tomllib.TOMLDecodeError, KeyError, TypeError) as error:
-        raise CorruptLogError(path, 0, f"not a node file: {error}") from None
+        raise CorruptLogError(path, 0, f"not a node file: {error}. {_CORRUPT_ADVICE}") from None
 
 
 def _node_file(document: dict[str, Any]) -> NodeFile:

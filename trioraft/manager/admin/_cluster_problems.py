@@ -27,7 +27,7 @@ _FAULTS: Final = {
     ),
     Fault.MISSING: (
         "the replica is missing on {}",
-        "bring back the data directories, or restore the group (docs/backup.md)",
+        "bring back the data directories, or recover or restore the group (docs/backup.md)",
     ),
     Fault.LEADERLESS: ("it has no leader on {}", "run `trioraft explain` for the group"),
     Fault.UNCONFIRMED: (
@@ -83,14 +83,14 @@ def find_short_groups(parts: NodeParts) -> Iterator[Problem]:
     if not groups or not parts.census.has_directory:
         return
     first = next((each for each in groups if each.faults), groups[0])
-    who, text = f"Group {first.name!r} has", _describe_shortfall(parts, first)
+    who, text = f"Group {first.name!r} has", describe_shortfall(parts, first)
     if len(groups) > 1:
         who, names = f"{len(groups):,} groups have", [repr(each.name) for each in groups]
         text = f"they are {_listed(names)}. For {first.name!r}, {text}"
     yield Problem(TOO_FEW_REPLICAS, f"{who} too few replicas", text)
 
 
-def _describe_shortfall(parts: NodeParts, group: ShortGroup) -> str:
+def describe_shortfall(parts: NodeParts, group: ShortGroup) -> str:
     count = f"it has {len(group.nodes) - len(group.faults)} of {group.replicas}"
     if not group.faults:
         return (

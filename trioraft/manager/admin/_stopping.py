@@ -110,6 +110,7 @@ async def _examine(
         findings.counts[kind] += 1
         if findings.counts[kind] <= _LISTED:
             text = "; ".join(faults.values()) or f"its voters are {name_nodes(voting)}"
+            text = with_names(text, parts.directory.name_of)
             name = parts.directory.name_of(group_id)
             findings.lists[kind].append({"group": group_id, "name": name, "text": text})
     return findings

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any
+from contextlib import suppress
+from typing import Any, Final
 
-from ..._errors import ConfigError, check_flag
+import trio
+
+from ..._errors import ConfigError, NotLeaderError, check_flag
 from ..._types import GroupId, NodeId
 from .._parts import NodeParts
 from ..admin._report import ROWS_MAX, group_rows
+
+_CATCH_UP_TIMEOUTS: Final = 4
+"""How many election timeouts a snapshot waits for the replica to apply its log."""
 
 
 def list_rows(
@@ -57,5 +63,11 @@ async def change_members(
 
 async def snapshot(parts: NodeParts, group_id: GroupId) -> list[int]:
     """Take a snapshot, and return the index and term of its last entry."""
-    at = await parts.replicas.get(group_id).snapshot()
+    group = parts.replicas.get(group_id)
+    # A replica that this request has opened applies its log only once a leader confirms it.
+    # Without a leader, the snapshot has what is applied.
+    seconds = _CATCH_UP_TIMEOUTS * parts.node.timing.election_timeout / 1000
+    with trio.move_on_after(seconds), suppress(NotLeaderError):  # it was removed
+        await group.wait_applied(group.status().last_index)
+    at = await group.snapshot()
     return [at.index, at.term]
