@@ -43,8 +43,9 @@ def limit_zone_depth() -> None:
     of the caller's stack decides between `ZoneInfoNotFoundError` and `RecursionError`. Accepting
     the latter as a result would let replicas diverge in a command that handles the former.
     """
-    common: Any = importlib.import_module("zoneinfo._common")
-    load = common.load_tzdata
+    common: Any = getattr(importlib.import_module("zoneinfo"), "_common", None)
+    if (load := getattr(common, "load_tzdata", None)) is None:
+        return  # the names are private, and a Python without them must still run a node
 
     def load_tzdata(key: object) -> Any:
         if isinstance(key, str) and key.count("/") + key.count(".") > _ZONE_DEPTH_MAX:
