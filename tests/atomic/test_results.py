@@ -8,6 +8,7 @@ from tests.client.kit import connect
 from tests.manager.cluster import eventually, running_cluster
 from trioraft import step
 from trioraft.client._group import RemoteGroup
+from trioraft.group import driver_of
 from trioraft.replicated import _calls, calls_of
 from trioraft.replicated.exchange import _handover, _transactions
 
@@ -126,3 +127,11 @@ async def test_an_entry_encodes_few_medium_results_on_the_loop(virtual_time, mon
         await world.unlock(own, *taken)
         assert taken == [[bytes(40_000)]] * 20
         assert on_loop.count(False) == 18
+
+
+async def test_a_stopped_replica_sends_the_caller_of_a_transaction_elsewhere(virtual_time):
+    async with two_nodes(Account, Account, patience=3) as world:
+        await world.client.atomically(*world.transfer(1))
+        await driver_of(world.replica(1)).stop()
+        with pytest.raises(trioraft.RaftError, match="group 1 .*stopped"):
+            await world.client.atomically(*world.transfer(1))

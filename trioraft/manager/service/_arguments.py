@@ -14,7 +14,7 @@ from ..._errors import (
     repr_of,
 )
 from ..._types import GroupId, GroupKey
-from ...group import RaftGroup
+from ...group import RaftGroup, driver_of
 from ...replicated import Replicated
 from .._parts import NodeParts
 
@@ -36,6 +36,12 @@ def object_of(group: RaftGroup) -> Replicated:
             f" {type(group.machine).__name__}, is not a Replicated subclass"
         )
     return group.machine
+
+
+def check_running(group: RaftGroup) -> None:
+    """Reject a request that may start a task of the replica, if its nursery has closed."""
+    if (driver := driver_of(group)).leadership.has_stopped:
+        raise driver.stopped_error()
 
 
 def replica_of(parts: NodeParts, group_id: GroupId) -> RaftGroup:

@@ -13,7 +13,7 @@ from ...group import AppliedEntry, LocalGroup, RaftGroup, ReadLevel, driver_of, 
 from ...replicated import calls_of, convert_question
 from ...replicated.exchange import Handover
 from .._parts import NodeParts
-from ._arguments import check_index, group_of, object_of, replica_of
+from ._arguments import check_index, check_running, group_of, object_of, replica_of
 from ._plans import is_for_outcome
 
 _BEHIND_MAX: Final = 0.25
@@ -80,6 +80,7 @@ async def wait(
     local, key = cast(LocalGroup, calls.group), question[1].get("key")
     handover = Handover.of(calls) if is_for_outcome(question) and type(key) is int else None
     if handover is not None:
+        check_running(group)
         handover.expect_client(key, driver_of(group).start_soon)
     try:
         await (_catch_up(parts, group_id, after) if level == "stale" else local.read_barrier())

@@ -49,7 +49,7 @@ from .._config import Right, Rights
 from .._operations import Operations
 from . import _plans
 from ._access import Access, covers
-from ._arguments import object_of, recreated_error, replica_of
+from ._arguments import check_running, object_of, recreated_error, replica_of
 from ._converter import RequestConverter
 from ._long_checks import LongChecks, WalkFunction
 from ._methods import METHODS, Method
@@ -292,6 +292,7 @@ class NodeService:
         machine = object_of(group)
         if group.key != key:
             raise recreated_error(self._parts, group, key)
+        check_running(group)
         converts = calls_of(machine).checks_arguments
         if kind is not RequestKind.SESSION:
             if converts:
