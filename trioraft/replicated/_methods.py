@@ -19,6 +19,7 @@ from typing import (
     Final,
     Generic,
     NamedTuple,
+    NoReturn,
     ParamSpec,
     Self,
     TypeVar,
@@ -71,7 +72,9 @@ class Method(Generic[P, R]):
         self.newest: Final = version
         self.bodies: Final[dict[int, Body]] = {version: self.body}
         """All bodies, by the version that introduced them."""
-        self.__doc__ = function.__doc__
+        self.__doc__, self.__wrapped__ = function.__doc__, function
+        self.__name__, self.__qualname__ = function.__name__, function.__qualname__
+        self.__module__ = function.__module__
 
         @wraps(function, updated=())  # for `help` and `inspect.signature`
         def call(machine: Replicated, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, R]:
@@ -93,6 +96,14 @@ class Method(Generic[P, R]):
 
     def __get__(self, machine: Any, owner: type | None = None) -> Any:
         return self if machine is None else MethodType(self._caller, machine)
+
+    if not TYPE_CHECKING:  # type checkers should report the mistake too
+        # NB: `help` and `inspect.signature` show the parameters of callable objects only.
+        def __call__(self, /, *_args: Any, **_kwargs: Any) -> NoReturn:
+            raise TypeError(
+                f"{self.__qualname__}() is not callable on its class: call it on an object, such"
+                " as one that cluster.open() returns"
+            )
 
     def _call(
         self, machine: Replicated, args: tuple[Any, ...], kwargs: dict[str, Any]
