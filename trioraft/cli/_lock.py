@@ -13,7 +13,7 @@ from typing import Final
 import trio
 
 from .._errors import ConfigError, RaftError
-from ..objects import AcquireTimeoutError, LeaseLostError, Lock
+from ..objects import LeaseLostError, Lock, LockTakenError
 from ._client import open_object
 from ._connect import with_advice
 from ._defaults import DEFAULT_LOCKS, EXIT_BUSY, EXIT_FAILED, EXIT_LOST, TIMEOUT, TOKEN_VARIABLE
@@ -44,7 +44,7 @@ async def run(options: Namespace) -> int:
                 grace=options.ttl * _GRACE_SHARE,
                 stdout=sys.stderr.fileno() if options.json else None,
             )
-    except AcquireTimeoutError as error:
+    except LockTakenError as error:
         print_error(str(error))
         outcome, code = "timeout", EXIT_BUSY
     except LeaseLostError as error:

@@ -158,6 +158,13 @@ class LocalGroup:
         """Retry the read `attempt` until it succeeds, however long the group has no leader."""
         return await self._driver.retries.read(attempt)
 
+    def start_soon(self, task: Callable[[], Awaitable[None]]) -> bool:
+        """See `ObjectGroup.start_soon`."""
+        if self._driver.leadership.has_stopped:
+            return False
+        self._driver.start_soon(task, name="task of a caller")
+        return True
+
     def begin_session(self) -> Session:
         """Return a session that is opened by its first command."""
         driver = self._driver

@@ -54,6 +54,9 @@ from ..replicated import (
 from ._acquiring import (
     AcquireTimeoutError as AcquireTimeoutError,
     Grant as Grant,
+    Lease as Lease,
+    LockTakenError as LockTakenError,
+    LockUnreachableError as LockUnreachableError,
     ReentryError as ReentryError,
 )
 from ._collections import Change as Change, ChangesLostError as ChangesLostError
@@ -65,7 +68,12 @@ from ._lock import (
     Semaphore as Semaphore,
 )
 from ._map import Map as Map
-from ._queue import Job as Job, Queue as Queue, QueueFullError as QueueFullError
+from ._queue import (
+    Job as Job,
+    Queue as Queue,
+    QueueEmptyError as QueueEmptyError,
+    QueueFullError as QueueFullError,
+)
 from ._set import Set as Set
 from ._sharded_map import ShardedMap as ShardedMap
 from ._values import StoredValueError as StoredValueError, untyped as untyped, view_as as view_as

@@ -36,6 +36,14 @@ _RETRIES: Final = 10
 GRACE: Final = 1.0
 """Seconds that a caller spends on a release after it was cancelled or lost its lease."""
 
+ATTEMPT_SECONDS: Final = 2.0
+"""How long the group has to respond, however short the caller's timeout is."""
+
+NO_RESPONSE: Final = (
+    "the group did not respond, so check that it has a leader, and that no transaction has locked"
+    " it"
+)
+
 _JITTER_MAX: Final = 0.1
 """The maximum jitter, in seconds, before a waiter checks again."""
 
@@ -103,7 +111,10 @@ async def keep_lease(
                 due = trio.current_time() + seconds / _RETRIES
                 continue
             if not is_renewed:
-                reason = "it was not renewed in time, and was given to another process"
+                reason = (
+                    "it was not renewed in time, and was given to another process, or it was"
+                    " revoked or removed"
+                )
                 scope.cancel()
                 return
             reason = silence

@@ -6,12 +6,29 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from ..replicated import of_library, query
-from ._acquiring import Grant, hold_slot
+from ._acquiring import Grant, Lease, acquire_slot, hold_slot
 from ._lines import LINE_LEVEL
 from ._places import PLACES_MAX, _Places
 
 
-class Lock(_Places):
+class _Acquirable(_Places):
+    """What the three types offer to callers that cannot use a block."""
+
+    _trioraft_added = ("acquire",)
+
+    async def acquire(
+        self, name: str = "", *, ttl: float = 10.0, owner: str = "", timeout: float | None = None
+    ) -> Lease:
+        """Acquire a name, and return a `Lease` that is renewed until you release it.
+
+        See `Semaphore.hold` for arguments, errors and cancellation. A lease belongs to no task or
+        thread, so nothing is cancelled if it is lost, and a second call waits for its release
+        instead of raising `ReentryError`.
+        """
+        return await acquire_slot(self, name, ttl, owner, timeout)
+
+
+class Lock(_Acquirable):
     """Named distributed locks. A lock has one holder at a time, and is freed if that crashes.
 
     .. code-block:: python
@@ -38,7 +55,7 @@ class Lock(_Places):
             yield grant.token
 
 
-class Semaphore(_Places):
+class Semaphore(_Acquirable):
     """Named distributed semaphores. Each name has a fixed number of slots.
 
     **While the block runs**, its lease is renewed three times per `ttl`. If no renewal succeeds for
@@ -91,11 +108,12 @@ class Semaphore(_Places):
                 the line takes up to 1 s more.
 
         Raises:
-            AcquireTimeoutError: `timeout` has expired. The block did not run.
+            LockTakenError: `timeout` has expired while others held the name or were ahead in line.
+            LockUnreachableError: `timeout` has expired, and the group did not respond.
             ReentryError: there is no `timeout`, and the calling task or thread already holds all
                 slots of this name through this object. Locks are not reentrant.
-            LeaseLostError: the lease could not be renewed, so the block was cancelled or finished
-                too late.
+            LeaseLostError: the lease was revoked or could not be renewed, so the block was
+                cancelled or finished too late.
             ConfigError: an argument is out of range.
             RaftError: as for any command.
 
@@ -106,7 +124,7 @@ class Semaphore(_Places):
             yield grant
 
 
-class Election(_Places):
+class Election(_Acquirable):
     """Leader election for application tasks: each named task runs in one process at a time, and
     fails over to another.
 

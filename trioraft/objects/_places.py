@@ -4,7 +4,7 @@ Each name has a number of *slots* (``places`` in the API): one for a lock or an 
 for a semaphore. Each occupied slot has a record, whose *stamp* is the log index of the command that
 last wrote it, and so is unique. `_lines` orders the waiters, and `_acquiring` is the caller's side.
 
-**Mutual exclusion** holds as long as the processes get CPU time:
+**Mutual exclusion** holds as long as the processes get CPU time, and nobody calls `revoke`:
 
 1. A holder cancels its block when `ttl` has passed since it sent the request that claimed or last
    renewed its slot (`keep_lease`).
@@ -67,6 +67,9 @@ PLACES_MAX: Final = 1_000
 EVICTION_FACTOR: Final = 1.25
 """The age of a stamp at which its holder is evicted, as a multiple of the holder's `ttl`."""
 
+REVOKE_LEVEL: Final = 5
+"""The feature level from which a slot can be revoked, and a release reports that."""
+
 _UNCLAIMED: Final = -1
 """The slot number under which `_in_the_way` lists an offer to a waiter in line."""
 
@@ -75,6 +78,11 @@ _TIMER_SLACK: Final = 0.001
 
 _check_name: Final = partial(check_text, "a name")
 _check_owner: Final = partial(check_text, "an owner")
+
+
+def _check_token(token: object) -> None:
+    if token is not None:
+        check_whole("token", token, 1, 2**63 - 1)
 
 
 class _Places(WithLines):
@@ -211,10 +219,49 @@ class _Places(WithLines):
     @command
     def _leave(self, name: str, key: int) -> None:
         """Release the slot that `key` holds, if any."""
+        self._trioraft_vacate(name, key)
+
+    @of_library(REVOKE_LEVEL, is_operation=False)
+    @checked(name=_check_name, key=check_holder_key)
+    @command
+    def _trioraft_leave(self, name: str, key: int) -> bool:
+        """Like `_leave`, but return whether `key` held a slot."""
+        return self._trioraft_vacate(name, key)
+
+    @of_library(REVOKE_LEVEL)
+    @checked(name=_check_name, token=_check_token)
+    @command
+    def revoke(self, name: str = "", token: int | None = None) -> dict[int, str]:
+        """Break a lock: take a name away from its holders, and return their owners by token. A
+        client needs the ``operate`` right.
+
+        The next waiter gets the slot at once, but **the former holder runs until its next
+        renewal**, so the protected resource must check the fencing token.
+
+        Args:
+            token: revoke only this holder, from `holders`. None revokes all.
+
+        Raises:
+            ConfigError: an argument is out of range.
+            VersionError: a member of the group runs a release of trioraft without this method.
+
+        *Cancellation:* it may still take effect. Calling again with a `token` is harmless.
+        """
+        revoked = {}
+        for place, record in [*self._taken.get(name, {}).items()]:
+            holder = Holder(*record)
+            if token in (None, holder.token):
+                revoked[holder.token] = holder.owner
+                self._free(name, place)
+        self._trioraft_settle(name)
+        return revoked
+
+    def _trioraft_vacate(self, name: str, key: int) -> bool:
         place = self._place_of(name, key)
         if place is not None:
             self._free(name, place)
             self._trioraft_settle(name)
+        return place is not None
 
     def _trioraft_free(self, name: str) -> int:
         return self._places - len(self._taken.get(name, ()))

@@ -27,6 +27,7 @@ import trio
 
 from .._errors import (
     ConfigError,
+    NotLeaderError,
     OutcomeUnknownError,
     RaftError,
     check_seconds,
@@ -38,9 +39,11 @@ from ..replicated import Body, NotYet, SortedDict, checked, command, of_library,
 from ._collections import take_page
 from ._dispatch import Dispatch, LogClock
 from ._leases import (
+    ATTEMPT_SECONDS,
     GRACE,
     LEASE_MAX,
     LEASE_MIN,
+    NO_RESPONSE,
     ChangeWaiter,
     LeaseLostError,
     check_holder_key,
@@ -91,6 +94,9 @@ _BACKOFF_MAX: Final = 600.0
 _LINE_LEVEL: Final = 3
 """The feature level from which idle workers wait in line."""
 
+_CONTROL_LEVEL: Final = 5
+"""The feature level of `Queue.reject` and `Queue.set_size`."""
+
 _LINE: Final = "trioraft.queue"
 """The topic of that line."""
 
@@ -108,6 +114,10 @@ V = TypeVar("V")
 
 class QueueFullError(RaftError):
     """The queue is at its maximum size. The job was not added."""
+
+
+class QueueEmptyError(RaftError, TimeoutError):
+    """No job was due within the `timeout` of `Queue.take`."""
 
 
 class Job(NamedTuple, Generic[V]):
@@ -143,9 +153,18 @@ class Record(NamedTuple):
     place: str
     """The job's key in the schedule."""
     key: int
-    """The key of the current lease, or 0."""
+    """The key of the current lease, or 0. After `Queue.reject`, its complement (``~key``)."""
     reason: str
     """Why the last attempt failed."""
+
+
+def _check_size(size: object) -> None:
+    check_whole("size", size, 1, SIZE_MAX)
+
+
+def _check_reason(reason: object) -> None:
+    if type(reason) is not str:
+        raise ConfigError(f"a reason must be a text, not {repr_of(reason)}")
 
 
 class Queue(WithQuota, Generic[V]):
@@ -200,10 +219,10 @@ class Queue(WithQuota, Generic[V]):
 
         Args:
             size: the maximum number of jobs including dead letters, up to a million. All are kept
-                in memory.
+                in memory. `set_size` changes it later.
             attempts: the maximum number of attempts per job, up to 1,000.
         """
-        check_whole("size", size, 1, SIZE_MAX)
+        _check_size(size)
         check_whole("attempts", attempts, 1, ATTEMPTS_MAX)
         self._size, self._attempts = size, attempts
         self._jobs: SortedDict[str, tuple[Any, ...]] = SortedDict()
@@ -267,9 +286,10 @@ class Queue(WithQuota, Generic[V]):
         known = (self._jobs, self._dead, self._finished, self._finished_before)
         if any(id in ids for ids in known):
             return None
-        if len(self._jobs) + len(self._dead) >= self._size:
+        if (count := len(self._jobs) + len(self._dead)) >= self._size:
+            count = count if self._trioraft.level >= _CONTROL_LEVEL else self._size
             raise QueueFullError(
-                f"the queue has {self._size} jobs, {len(self._dead)} of them dead letters, and no"
+                f"the queue has {count} jobs, {len(self._dead)} of them dead letters, and no"
                 " room for more: put the job again later, start more workers, or remove dead"
                 " letters"
             )
@@ -288,7 +308,8 @@ class Queue(WithQuota, Generic[V]):
         """Wait for a job, and hold its lease while the block runs.
 
         The job is marked done when the block finishes. If the block raises, the attempt is marked
-        as failed, the job is retried after a delay, and the exception propagates.
+        as failed, the job is retried after a delay, and the exception propagates. A job that the
+        block passes to `reject` stays a dead letter.
 
         Args:
             lease: the lease duration, from 1 to 86,400 seconds. It is renewed three times per
@@ -310,12 +331,13 @@ class Queue(WithQuota, Generic[V]):
         check_seconds("backoff", backoff, 0, DELAY_MAX)
         check_seconds("backoff_max", backoff_max, 0, DELAY_MAX)
         sent, job = await self._wait_for_job(lease)
-        renew, has_ended = partial(self.extend, job.key, lease), False
+        report, has_ended = partial(self._trioraft_report, job), False
+        renew = partial(report, partial(self.extend, job.key, lease))
         try:
             async with keep_lease(f"job {job.id!r}", lease, sent, renew):
                 yield job
                 has_ended = True
-            await self.done(job.key)
+            await report(partial(self.done, job.key))
         except BaseException as error:
             settle: Callable[[], Awaitable[object]]
             if has_ended:
@@ -330,52 +352,106 @@ class Queue(WithQuota, Generic[V]):
             await release_lease(settle, release_timeout)  # noqa: ASYNC102  # shielded
             raise
 
-    async def take(self, lease: float = 60.0) -> Job[V]:
+    async def _trioraft_report(self, job: Job[V], call: Callable[[], Awaitable[object]]) -> object:
+        """Make a call for `work`. A lease that the block has ended with `reject` is not lost."""
+        try:
+            return await call()
+        except LeaseLostError:
+            has_level = self._trioraft.level >= _CONTROL_LEVEL
+            if has_level and await self._trioraft_is_rejected(job.id, job.key):
+                return None
+            raise
+
+    @of_library(_CONTROL_LEVEL, is_operation=False)
+    @query
+    def _trioraft_is_rejected(self, id: str, key: int) -> bool:
+        return id in self._dead and ~Record(*self._dead[id]).key == key
+
+    async def take(self, lease: float = 60.0, *, timeout: float | None = None) -> Job[V]:
         """Wait for a job, and return it. Call `extend` before the lease expires, and report the
         outcome with `done`, `fail` or `put_back`. `work` does all of this for you.
 
         Args:
             lease: seconds until another worker may take the job, from 1 to 86,400.
+            timeout: the longest wait for a job to become due, in seconds. 0 makes one attempt, and
+                None waits indefinitely. A request for a job that is in flight is awaited like any
+                command, so the timeout never leaves a job leased or uses an attempt.
+
+        Raises:
+            QueueEmptyError: no job was due when `timeout` expired.
+            NotLeaderError: the group did not respond within 2 s after that.
+            ConfigError: an argument is out of range.
 
         *Cancellation:* no job is taken. If the group does not respond within a second, a job may
         stay leased until the lease expires.
         """
-        return (await self._wait_for_job(lease))[1]
+        if timeout is not None:
+            check_seconds("timeout", timeout, 0, math.inf)
+        return (await self._wait_for_job(lease, math.inf if timeout is None else timeout))[1]
 
-    async def _wait_for_job(self, lease: float) -> tuple[float, Job[V]]:
-        """Lease a job. Return when the request was sent, and the job."""
+    async def _wait_for_job(self, lease: float, seconds: float = math.inf) -> tuple[float, Job[V]]:
+        """Lease a job within `seconds`. Return when the request was sent, and the job."""
         check_seconds("lease", lease, LEASE_MIN, LEASE_MAX)
         key, calls = _KEYS.getrandbits(63), self._trioraft
-        if calls.level < _LINE_LEVEL and (taken := await self._trioraft_poll(key, lease)):
+        calls.check("take").loop_guard.check(f"{type(self).__name__}.take")
+        # NB: only queries are cancelled at this time. A command might still lease a job.
+        until = trio.current_time() + seconds
+        if calls.level < _LINE_LEVEL and (taken := await self._trioraft_poll(key, lease, until)):
             return taken
         backlog = self._trioraft_dispatch().backlog
-        while True:
-            if not backlog.is_expected():
-                await self._trioraft_wait_due()
+        while trio.current_time() < until:
+            if until < math.inf or not backlog.is_expected():
+                with trio.move_on_at(until) as waiting:
+                    await self._trioraft_wait_due()
+                if waiting.cancelled_caught:
+                    break
             sent = trio.current_time()
             job, has_more = await self._trioraft_ask(self._trioraft_take, key, lease)
             backlog.report(has_more=has_more)
             if job is not None:
                 return sent, Job(*job, key)
+        if taken := await self._trioraft_try(key, lease):
+            return taken
+        raise QueueEmptyError(f"no job was due within {seconds:g} s")
 
-    async def _trioraft_poll(self, key: int, lease: float) -> tuple[float, Job[V]] | None:
-        """Lease a job in a group without a line. Return None once the group has one."""
+    async def _trioraft_try(self, key: int, lease: float) -> tuple[float, Job[V]] | None:
+        """Lease a job if one is due now."""
+        now = math.inf
+        while True:  # a command that meets many dead letters may stop before a due job
+            with trio.move_on_after(ATTEMPT_SECONDS) as asking:
+                due = await self._next_due()
+            if asking.cancelled_caught:
+                raise NotLeaderError(None, f"no job was taken: {NO_RESPONSE}")
+            if due is None or due > now:
+                return None
+            sent = trio.current_time()
+            answer = await self._trioraft_ask(self._take, key, lease)
+            if isinstance(answer, tuple):
+                return sent, Job(*answer, key)
+            now = min(now, answer)
+
+    async def _trioraft_poll(
+        self, key: int, lease: float, until: float
+    ) -> tuple[float, Job[V]] | None:
+        """Lease a job in a group without a line. Return None once it has one, or at `until`."""
         calls, changes = self._trioraft, ChangeWaiter(self)
         group = calls.check("take")
         # The offset of log time from Trio's clock.
         ahead: float | None = None
-        while True:
-            due = await self._next_due()
-            await group.retry(group.read_barrier)  # refreshes the level
-            if calls.level >= _LINE_LEVEL:
-                return None
+        while trio.current_time() < until:
+            with trio.move_on_at(until) as asking:
+                due = await self._next_due()
+                await group.retry(group.read_barrier)  # refreshes the level
+            if asking.cancelled_caught or calls.level >= _LINE_LEVEL:
+                break
             sent = trio.current_time()
             if due is not None and (ahead is None or due <= sent + ahead):
                 answer = await self._trioraft_ask(self._take, key, lease)
                 if isinstance(answer, tuple):
                     return sent, Job(*answer, key)
                 ahead = answer - trio.current_time()
-            await changes.wait(math.inf if due is None or ahead is None else due - ahead)
+            await changes.wait(until if due is None or ahead is None else min(until, due - ahead))
+        return None
 
     async def _trioraft_ask(
         self, take: Callable[[int, float], Awaitable[T]], key: int, lease: float
@@ -475,8 +551,7 @@ class Queue(WithQuota, Generic[V]):
         Raises:
             LeaseLostError: see `extend`.
         """
-        if type(reason) is not str:
-            raise ConfigError(f"a reason must be a text, not {repr_of(reason)}")
+        _check_reason(reason)
         check_seconds("delay", delay, 0, DELAY_MAX)
         id = self._find(key)
         record = self._remove(id)._replace(key=0, reason=reason[:REASON_MAX])
@@ -485,6 +560,26 @@ class Queue(WithQuota, Generic[V]):
             return False
         self._plan(id, record, delay)
         return True
+
+    @of_library(_CONTROL_LEVEL, is_operation=False)
+    @command
+    def reject(self, key: int, reason: str = "") -> None:
+        """Make a leased job a dead letter at once, because another attempt would not help. It can
+        be called inside a `work` block.
+
+        Args:
+            reason: see `fail`.
+
+        Raises:
+            LeaseLostError: see `extend`.
+            VersionError: a member of the group runs a release of trioraft without this method.
+
+        *Cancellation:* the job may still become a dead letter.
+        """
+        check_holder_key(key)
+        _check_reason(reason)
+        id = self._find(key)
+        self._dead[id] = tuple(self._remove(id)._replace(key=~key, reason=reason[:REASON_MAX]))
 
     @command
     def put_back(self, key: int) -> None:
@@ -498,6 +593,23 @@ class Queue(WithQuota, Generic[V]):
         self._plan(id, record._replace(attempts=record.attempts - 1, key=0), 0.0)
 
     # --- operators --------------------------------------------------------------------------------
+
+    @of_library(_CONTROL_LEVEL)
+    @checked(size=_check_size)
+    @command
+    def set_size(self, size: int) -> int:
+        """Set the maximum number of jobs including dead letters, and return the previous one. A
+        queue that has more keeps them. A client needs the ``operate`` right.
+
+        Raises:
+            ConfigError: `size` is not an integer from 1 to a million.
+            VersionError: a member of the group runs a release of trioraft without this method.
+
+        *Cancellation:* the size may still be set. Calling again is harmless.
+        """
+        _check_size(size)
+        previous, self._size = self._size, size
+        return previous
 
     @query
     def counts(self) -> dict[str, int]:
@@ -598,8 +710,8 @@ class _TypedQueue(Typed, Queue[V]):
     put_new = encoding(Queue.put_new, "body")
     dead_letters = decoding(Queue.dead_letters, _decode_letters)
 
-    async def _wait_for_job(self, lease: float) -> tuple[float, Job[V]]:
-        sent, job = await super()._wait_for_job(lease)
+    async def _wait_for_job(self, lease: float, seconds: float = math.inf) -> tuple[float, Job[V]]:
+        sent, job = await super()._wait_for_job(lease, seconds)
         advice = (
             "The attempt has failed, and the job becomes a dead letter if no worker can read it"
         )
