@@ -78,6 +78,35 @@ def test_conditional_writes(nodes: Nodes) -> None:
     assert nodes.run("get", "cas").out == "3\n"
 
 
+def test_counters_and_expiry(nodes: Nodes) -> None:
+    for words in ["ttl", "n/1"], ["touch", "n/1", "5"], ["put", "n/1", "1", "--keep-ttl"]:
+        assert nodes.run(*words) == Ran(3, "", "trioraft: there is no key 'n/1'\n")
+    assert nodes.run("increment", "n/1", "--ttl", "1h") == Ran(0, "1\n", "")
+    assert nodes.run("increment", "n/1", "--by", "-3", "--json").document["value"] == -2
+    assert nodes.run("put", "n/1", "text", "--keep-ttl").code == 0
+    assert nodes.run("put", "n/1", "text", "--keep-ttl", "--ttl=1").code == 2
+    assert "not an integer" in nodes.run("increment", "n/1").err
+    assert nodes.run("touch", "n/1", "1", "--if-version=0").code == 1
+    assert 3000 < float(nodes.run("ttl", "n/1").out) <= 3601
+    assert nodes.run("touch", "n/1", "never").code == 0
+    assert nodes.run("ttl", "n/1").out == "never\n"
+    assert strict(nodes.run("ttl", "n/1", "--json").out)["ttl"] is None
+    assert nodes.run("call", "kv", "increment", "n/2").out == "1\n"
+    assert nodes.run("delete", "--prefix", "n/") == Ran(0, "2\n", "")
+
+
+def test_an_ephemeral_key_ends_with_its_command(nodes: Nodes) -> None:
+    with nodes.start("put", "web/1", "old", "--ephemeral", "--ttl=6") as old:
+        assert progress.read_line(old) == b"OK\n"
+        with nodes.start("put", "web/1", "new", "--ephemeral", "--ttl=1h") as new:
+            assert progress.read_line(new) == b"OK\n"
+            progress.until(lambda: old.poll() is not None)
+            assert (old.returncode, nodes.run("get", "web/1").out) == (1, "new\n")
+            new.terminate()
+            progress.until(lambda: new.poll() is not None)
+    assert (new.returncode, nodes.run("get", "web/1").code) == (0, 3)
+
+
 def test_other_maps_are_selected_by_name_or_id(nodes: Nodes) -> None:
     groups = nodes.run("list-groups", "--json").document["groups"]
     ids = {row["name"]: str(row["id"]) for row in groups}
@@ -437,6 +466,11 @@ def test_tls_limited_rights_and_dead_nodes(tmp_path: Path, monkeypatch) -> None:
         assert nodes.run("put", reader, "a", "2").code == 2
         assert nodes.run("get", writer, "--map", "users", "a").code == 2
         assert "--certificates" in nodes.run("get", "a").err
+        for words in ["increment", "n"], ["touch", "n", "1h"], ["delete", "--prefix", "n"]:
+            assert [nodes.run(*words, who).code for who in (reader, writer)] == [2, 0]
+        assert nodes.run("ttl", reader, "a").out == "never\n"
+        assert nodes.run("put", writer, "n", "1", "--ttl=0.001").code == 0
+        progress.until(lambda: nodes.run("get", reader, "n").code == 3)
 
         nodes.stop(1)
         assert nodes.run("put", writer, "b", "2").code == 0

@@ -117,7 +117,7 @@ async def test_mass_expiry_does_bounded_work_per_command() -> None:
         await sessions.expire()
 
 
-async def test_a_read_only_client_sees_the_last_state() -> None:
+async def test_a_read_only_client_sees_no_expired_key() -> None:
     class ReadOnly(OneLog):
         async def propose(self, command: Any) -> Any:
             if self.now:
@@ -128,7 +128,11 @@ async def test_a_read_only_client_sees_the_last_state() -> None:
     log = ReadOnly(sessions)
     await sessions.put("a", 1, ttl=10)
     log.now = 20.0
-    assert await sessions.get("a") == 1
+    assert (await sessions.get("a"), await sessions.remaining_ttl("a")) == (None, None)
+    assert (await sessions.scan(), await sessions.get_many(["a"])) == (([], None), {})
+    assert len(await changes_of(sessions, after=0)) == 1
+    sessions._trioraft.level = 4
+    assert await sessions.get("a") == 1, "an older replica can only return the last state"
     assert len(await changes_of(sessions, after=0)) == 1
 
 

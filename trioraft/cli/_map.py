@@ -1,4 +1,4 @@
-"""The commands for a `Map`: ``get``, ``put``, ``delete``, ``scan`` and ``watch``."""
+"""The commands for a `Map`, such as ``get``, ``put`` and ``watch``."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import json
 import math
 import os
 import select
+import signal
 import sys
 from argparse import Namespace
 from collections.abc import AsyncIterator
@@ -24,7 +25,9 @@ from ._output import (
     EXIT_MISSING,
     EXIT_OK,
     EXIT_PROBLEM,
+    EXIT_UNKNOWN,
     JSON_VERSION,
+    CommandError,
     finish,
     print_error,
     print_stderr,
@@ -50,31 +53,92 @@ def _item(key: str, value: Any, version: int | None) -> dict[str, Any]:
     return {"key": key, "value": to_json(value), "key_version": version}
 
 
+def _unchanged(options: Namespace, document: dict[str, Any], expected: int | None = None) -> int:
+    """Report that the key is missing, or does not have the expected version."""
+    if expected is None:
+        print_error(f"there is no key {options.key!r}")
+        return finish(options, document, [], EXIT_MISSING)
+    print_error(f"nothing was changed: key {options.key!r} does not have version {expected}")
+    return finish(options, document, [], EXIT_PROBLEM)
+
+
 async def get(options: Namespace) -> int:
     async with _open(options) as store:
         with bounded(options.timeout):
             found = await store.find(options.key)
     if found is None:
-        print_error(f"there is no key {options.key!r}")
-        return finish(options, _item(options.key, None, None), [], EXIT_MISSING)
+        return _unchanged(options, _item(options.key, None, None))
     if not options.json:
         print_value(found[0], newline=not options.no_newline)
     return finish(options, _item(options.key, *found), [])
 
 
 async def put(options: Namespace) -> int:
-    key, value, expected = options.key, _read_value(options), options.if_version
+    key, expected = options.key, options.if_version
+    if options.keep_ttl and (options.ttl or options.ephemeral or expected == 0):
+        raise ConfigError("--keep-ttl excludes --ttl, --ephemeral and --if-version 0: omit one")
+    if options.ephemeral and expected is not None:
+        raise ConfigError("--ephemeral always overwrites the key: omit --if-version")
+    value = _read_value(options)
     async with _open(options) as store:
+        if options.ephemeral:
+            return await _hold(options, store, value)
         with bounded(options.timeout, is_write=True):
-            if expected is None:
-                version: int | None = await store.put(key, value, options.ttl)
+            if options.keep_ttl:
+                version = await store.replace(key, value, expected)
+            elif expected is None:
+                version = await store.put(key, value, options.ttl)
             else:
                 version = await store.put_if(key, value, expected, options.ttl)
     document = {"key": key, "key_version": version}
-    if version is None:
-        reason = f"does not have version {expected}" if expected else "exists"
-        print_error(f"nothing was changed: key {key!r} {reason}")
+    if version is not None:
+        return finish(options, document, ["OK"])
+    if expected == 0:
+        print_error(f"nothing was changed: key {key!r} exists")
         return finish(options, document, [], EXIT_PROBLEM)
+    return _unchanged(options, document, expected)
+
+
+async def _hold(options: Namespace, store: Map[Any], value: Any) -> int:
+    """Keep an ephemeral key until a signal arrives."""
+    late = trio.move_on_after(options.timeout)
+    with bounded(math.inf, is_write=True), late:
+        async with store.ephemeral(options.key, value, ttl=options.ttl or 10.0) as version:
+            late.deadline = math.inf
+            with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
+                finish(options, {"key": options.key, "key_version": version}, ["OK"])
+                sys.stdout.flush()
+                await anext(signals)
+        return EXIT_OK
+    text = f"no response within {options.timeout:g} s: if the key was stored, it will expire"
+    raise CommandError(text, EXIT_UNKNOWN)
+
+
+async def increment(options: Namespace) -> int:
+    async with _open(options) as store:
+        with bounded(options.timeout, is_write=True):
+            value = await store.increment(options.key, options.by, options.ttl)
+    return finish(options, {"key": options.key, "value": value}, [str(value)])
+
+
+async def ttl(options: Namespace) -> int:
+    async with _open(options) as store:
+        with bounded(options.timeout):
+            left = await store.remaining_ttl(options.key)
+    seconds = None if left == math.inf else left
+    document = {"key": options.key, "exists": left is not None, "ttl": seconds}
+    if left is None:
+        return _unchanged(options, document)
+    return finish(options, document, ["never" if seconds is None else f"{seconds:.3f}"])
+
+
+async def touch(options: Namespace) -> int:
+    async with _open(options) as store:
+        with bounded(options.timeout, is_write=True):
+            is_touched = await store.touch(options.key, options.ttl, options.if_version)
+    document = {"key": options.key, "touched": is_touched}
+    if not is_touched:
+        return _unchanged(options, document, options.if_version)
     return finish(options, document, ["OK"])
 
 
@@ -107,13 +171,17 @@ def _read_input(*, is_asked: bool) -> bytes:
 
 async def delete(options: Namespace) -> int:
     key, expected = options.key, options.if_version
+    if options.prefix and expected is not None:
+        raise ConfigError("--if-version is for a single key: omit it, or --prefix")
     async with _open(options) as store:
         with bounded(options.timeout, is_write=True):
+            if options.prefix:
+                count = await store.delete_prefix(key)
+                return finish(options, {"prefix": key, "count": count}, [str(count)])
             is_deleted = await store.delete(key, expected)
     document = {"key": key, "deleted": is_deleted}
     if not is_deleted and expected is not None:
-        print_error(f"nothing was changed: key {key!r} does not have version {expected}")
-        return finish(options, document, [], EXIT_PROBLEM)
+        return _unchanged(options, document, expected)
     return finish(options, document, [str(int(is_deleted))])
 
 

@@ -55,6 +55,19 @@ def check_write(
     for key in delete:
         if key in put:
             raise ConfigError(f"key {repr_of(key)} is both put and deleted: choose one")
+    check_ttl(ttl)
+
+
+def check_prefix(prefix: object) -> None:
+    """Check the prefix of a deletion. An empty one, as from an unset variable, matches all keys."""
+    if type(prefix) is not str or not prefix:
+        raise ConfigError(
+            f"the prefix to delete must be a non-empty string, not {repr_of(prefix)}: to remove all"
+            " keys, delete the group"
+        )
+
+
+def check_ttl(ttl: float | None) -> None:
     if ttl is not None and (type(ttl) not in (int, float) or not 0 < ttl < math.inf):
         raise ConfigError(f"ttl must be a positive number of seconds or None, not {repr_of(ttl)}")
 

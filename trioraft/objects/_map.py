@@ -6,8 +6,8 @@ restore or a forced recovery, they continue from the group's new log index.
 
 **Expiry** uses log time, the timestamp that the leader assigns to each command. A key has expired
 once a command with a later timestamp is applied, so all replicas agree. Log time stands still in an
-idle map, so readers and watchers advance it: when a key is due by their own clock, they call
-`expire` and read again.
+idle map, so readers and watchers advance it: when the serving replica reports a key as due,
+they call `expire` and read again. Below `TTL_LEVEL` it may not, so their own clock counts too.
 
 **Commands take bounded time.** Each removes at most `EXPIRED_MAX` expired keys. The rest are
 hidden, and stay in memory until later commands remove them.
@@ -16,14 +16,22 @@ hidden, and stay in memory until later commands remove them.
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, ParamSpec, TypeVar
 
-from .._errors import ConditionFailedError, ConfigError, NotAllowedError, WireError, repr_of
+from .._errors import (
+    ConditionFailedError,
+    ConfigError,
+    NotAllowedError,
+    WireError,
+    check_seconds,
+    repr_of,
+)
 from .._machine import ApplyContext
-from ..group import ROUND_SECONDS, Postponed, in_thread
+from ..group import ROUND_SECONDS, in_thread
 from ..replicated import (
     Body,
     Command,
@@ -38,16 +46,24 @@ from ..replicated import (
     query,
 )
 from ..replicated.exchange import UNLOCKED
-from . import _map_steps
-from ._batches import check_write, name_bad_value, take_items, take_keys
+from . import _map_reads, _map_steps
+from ._batches import (
+    BATCH_MAX,
+    check_prefix,
+    check_ttl,
+    check_write,
+    name_bad_value,
+    take_items,
+    take_keys,
+)
 from ._collections import (
     PAGE_BYTES,
     ChangesLostError,
     check_key,
     check_key_size,
-    page_bytes_max,
-    take_page,
 )
+from ._counter import COUNT_MAX
+from ._ephemeral import hold_key
 from ._history import (
     EXPIRY_TOPIC,
     GAP_TOPIC,
@@ -60,6 +76,8 @@ from ._history import (
     trim,
     version_at,
 )
+from ._leases import LEASE_MAX, LEASE_MIN, check_holder_key, check_lease
+from ._map_reads import DUE, TTL_LEVEL, estimate, logged_time, seconds_until
 from ._quota import WithQuota, check_growth, check_room
 from ._values import Typed, decode_anywhere, encoding, specialize
 from ._watch import TypedWatch, Watch
@@ -73,9 +91,6 @@ EXPIRED_MAX: Final = 50
 
 _ABORT_LEVEL: Final = 5
 """The feature level of `Step.or_abort`."""
-
-_MISSING: Final[tuple[Any, int, float]] = (None, 0, -math.inf)
-"""An item that counts as expired."""
 
 
 class Map(WithQuota, Generic[V]):
@@ -93,13 +108,18 @@ class Map(WithQuota, Generic[V]):
     converts its values at the caller. Writing a value that does not fit raises `WireError`, and
     reading one raises `StoredValueError`.
 
-    Keys can expire: ``await sessions.put(token, user, ttl=3600)``. The leader's clock sets the
-    deadline. Reads after it do not return the key, provided that the reader's clock is not behind.
+    Keys can expire: ``await sessions.put(token, user, ttl=3600)``. The log's time decides when, not
+    the caller's clock. The commands of a subclass use the keys through `MapContents`.
     """
 
     declared_errors: ClassVar[tuple[type[Exception], ...]] = (ChangesLostError, ConfigError)
     _trioraft_counted = ("_items",)
-    _trioraft_added = ("put_many", "write_if", "get_many", "find_many")
+    _trioraft_added = (
+        *("put_many", "write_if", "get_many", "find_many"),
+        *("remaining_ttl", "ephemeral", "delete_prefix"),
+    )
+    _trioraft_holders: SortedDict[str, int] | None = None
+    """The holder of each ephemeral key. A map that never had one lacks the attribute."""
     _trioraft_evicted: Summary | None = None
     _trioraft_floor = 0
     """After a restore, and until the next change, the version that this change must exceed."""
@@ -129,7 +149,7 @@ class Map(WithQuota, Generic[V]):
         """Store a value, and return its version.
 
         Args:
-            ttl: seconds until the key expires, or None for no expiry.
+            ttl: seconds until the key expires, or None for no expiry. `replace` keeps the expiry.
 
         Raises:
             QuotaExceededError: the map would exceed its quota. The key is unchanged.
@@ -167,6 +187,78 @@ class Map(WithQuota, Generic[V]):
             return False
         self._remove(key)
         return True
+
+    @of_library(TTL_LEVEL, is_operation=False)
+    @command
+    def replace(self, key: str, value: V, version: int | None = None) -> int | None:
+        """Change the value of an existing key, and keep its expiry. Return the new version, or None
+        if nothing was changed. For a transaction that must abort then, use `Step.or_abort`.
+
+        Args:
+            version: if given, change the key only if it has this version.
+
+        Raises:
+            QuotaExceededError: the map would exceed its quota. The key is unchanged.
+            VersionError: a member of the group runs a release of trioraft without this method.
+        """
+        check_key(key)
+        check_write({}, {key: value}, [], None)
+        self._begin()
+        return _replace(self, key, value) if _has(self, key, version) else None
+
+    @of_library(TTL_LEVEL, is_operation=False)
+    @checked(key=check_key_size)
+    @command
+    def increment(self, key: str, amount: int = 1, ttl: float | None = None) -> int:
+        """Atomically add `amount`, which may be negative, to the integer under a key, and return
+        the sum. A missing key counts as 0. An existing key keeps its expiry.
+
+        Args:
+            ttl: seconds until the key expires, if this call creates it.
+
+        Raises:
+            ConfigError: `amount` or the value is not an integer, or the sum would overflow 64 bits.
+            QuotaExceededError: the map would exceed its quota.
+            VersionError: a member of the group runs a release of trioraft without this method.
+        """
+        check_ttl(ttl)
+        if type(amount) is not int:
+            raise ConfigError(f"the amount must be an integer, not a {type(amount).__name__}")
+        self._begin()
+        exists = self._version_of(key)
+        value: Any = self._items[key][0] if exists else 0
+        if type(value) is not int:
+            raise ConfigError(
+                f"cannot increment key {repr_of(key)}, whose value is not an integer: put an"
+                " integer, or delete the key"
+            )
+        total: Any = value + amount
+        if abs(total) > COUNT_MAX:
+            raise ConfigError(f"adding {repr_of(amount)} to key {repr_of(key)} overflows 64 bits")
+        if exists:
+            _replace(self, key, total)
+        else:
+            self._store(key, total, ttl)
+        return value + amount
+
+    @of_library(TTL_LEVEL, is_operation=False)
+    @command
+    def touch(self, key: str, ttl: float | None, version: int | None = None) -> bool:
+        """Set the expiry of an existing key, and return whether it was set. The key keeps its
+        version, and watchers get no change. As a step, this supports `Step.or_abort`.
+
+        Args:
+            ttl: seconds from now, or None for no expiry.
+            version: if given, touch the key only if it has this version.
+
+        Raises:
+            VersionError: a member of the group runs a release of trioraft without this method.
+        """
+        check_ttl(ttl)
+        self._begin()
+        if is_found := _has(self, key, version):
+            _touch(self, key, ttl)
+        return is_found
 
     @command
     def expire(self) -> float:
@@ -251,6 +343,96 @@ class Map(WithQuota, Generic[V]):
         trim(self, max(1, len(put) + len(delete)))
         return self._version
 
+    async def delete_prefix(self, prefix: str) -> int:
+        """Delete all keys with a prefix, and return their number. Each command deletes up to 1,000,
+        in key order, so **the whole is not atomic**, and cannot be a step of a transaction.
+
+        Raises:
+            ConfigError: `prefix` is empty.
+            VersionError: a member of the group runs a release of trioraft without this method.
+
+        *Cancellation:* some keys may be left, as after an error. Call again.
+        """
+        check_prefix(prefix)
+        await _require_level(self, "Map.delete_prefix", TTL_LEVEL)
+        total, has_more = 0, True
+        while has_more:
+            count, has_more = await self._trioraft_delete_prefix(prefix)
+            total += count
+        return total
+
+    @of_library(TTL_LEVEL, is_operation=False)
+    @command
+    def _trioraft_delete_prefix(self, prefix: str) -> tuple[int, bool]:
+        """Return how many unexpired keys were deleted, and whether more keys may follow."""
+        check_prefix(prefix)
+        self._begin()
+        count = size = 0
+        for key, (_, _, expires) in [*islice(self._items.items_from(prefix), BATCH_MAX)]:
+            if not key.startswith(prefix) or size >= PAGE_BYTES:
+                break
+            self._remove(key)
+            count, size = count + (expires > self._time), size + len(key)
+        following = next(self._items.items_from(prefix), None)
+        return count, following is not None and following[0].startswith(prefix)
+
+    # --- ephemeral keys ---------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def ephemeral(self, key: str, value: V, *, ttl: float = 10.0) -> AsyncIterator[int]:
+        """Store a key while the block runs, and yield its version. The key is renewed three times
+        per `ttl`, which watchers do not see, and deleted at the end. After a crash, it expires.
+
+        It overwrites an existing key, so **it is not a lock**. `replace` and `increment` change the
+        value meanwhile. Any other write takes the key away, which the next renewal notices.
+
+        Args:
+            ttl: from 1 to 86,400 seconds; see `Semaphore.hold`.
+
+        Raises:
+            LeaseLostError: the key was overwritten or deleted, or could not be renewed in time. The
+                block was cancelled, or finished too late.
+            QuotaExceededError: the map would exceed its quota. The block did not run.
+            VersionError: a member of the group runs a release of trioraft without this method.
+
+        *Cancellation:* deletes the key. If the group does not respond within a second, it expires.
+        """
+        check_key(key)
+        check_seconds("ttl", ttl, LEASE_MIN, LEASE_MAX)
+        put = await decode_anywhere(self._trioraft_encode, {key: value})
+        await _name_bad_value(put)
+        await _require_level(self, "Map.ephemeral", TTL_LEVEL)
+        async with hold_key(self, key, put[key], ttl) as version:
+            yield version
+
+    @of_library(TTL_LEVEL, is_operation=False)
+    @checked(key=check_key_size, ttl=check_lease, holder=check_holder_key)
+    @command
+    def _trioraft_hold(self, key: str, value: Any, ttl: float, holder: int) -> int:
+        self._begin()
+        version = self._store(key, value, ttl)
+        if self._trioraft_holders is None:
+            self._trioraft_holders = SortedDict()
+        self._trioraft_holders[key] = holder
+        return version
+
+    @of_library(TTL_LEVEL, is_operation=False)
+    @checked(ttl=check_lease, holder=check_holder_key)
+    @command
+    def _trioraft_renew(self, key: str, holder: int, ttl: float) -> bool:
+        self._begin()
+        if is_held := _holder_of(self, key) == holder:
+            _touch(self, key, ttl)
+        return is_held
+
+    @of_library(TTL_LEVEL, is_operation=False)
+    @checked(holder=check_holder_key)
+    @command
+    def _trioraft_release(self, key: str, holder: int) -> None:
+        self._begin()
+        if _holder_of(self, key) == holder:
+            self._remove(key)
+
     # --- the commands behind `Step.or_abort` ------------------------------------------------------
 
     @of_library(_ABORT_LEVEL, is_operation=False)
@@ -282,9 +464,28 @@ class Map(WithQuota, Generic[V]):
             raise ConditionFailedError(key, expected[key], self._version_of(key))
         return written
 
+    @of_library(_ABORT_LEVEL, is_operation=False)
+    @command
+    def _trioraft_replace_or_abort(self, key: str, value: V, version: int | None = None) -> int:
+        stored: int | None = Map.replace.body.function(self, key, value, version)
+        if stored is None:
+            raise ConditionFailedError(key, version, self._version_of(key))
+        return stored
+
+    @of_library(_ABORT_LEVEL, is_operation=False)
+    @command
+    def _trioraft_touch_or_abort(
+        self, key: str, ttl: float | None, version: int | None = None
+    ) -> bool:
+        if not Map.touch.body.function(self, key, ttl, version):
+            raise ConditionFailedError(key, version, self._version_of(key))
+        return True
+
     _trioraft_aborting: ClassVar[dict[Body, Command[..., Any]]] = {
         put_if.body: _trioraft_put_or_abort,
         delete.body: _trioraft_delete_or_abort,
+        replace.body: _trioraft_replace_or_abort,
+        touch.body: _trioraft_touch_or_abort,
         _trioraft_write.body: _trioraft_write_or_abort,
     }
     """By the body that each replaces. They take the same arguments."""
@@ -334,6 +535,8 @@ class Map(WithQuota, Generic[V]):
         expires = self._items[key][2] if key in self._items else math.inf
         if expires < math.inf:
             del self._due[_place(expires, key)]
+            if self._trioraft_holders and key in self._trioraft_holders:
+                del self._trioraft_holders[key]
 
     def _note(self, key: str, value: V | None) -> int:
         """Record a change for watchers, and return its version."""
@@ -405,6 +608,22 @@ class Map(WithQuota, Generic[V]):
         """
         return await self._read(self._scan, prefix, after, limit)
 
+    @as_step(_map_steps.remaining_ttl)
+    async def remaining_ttl(self, key: str) -> float | None:
+        """Return the seconds until a key expires: `math.inf` if it has no ttl, and None if it does
+        not exist. While a member runs an earlier release, this needs the ``command`` right.
+        """
+        calls = self._trioraft
+        if calls.level < TTL_LEVEL:  # a new client or replica does not know the level yet
+            group = calls.check("remaining_ttl")
+            group.loop_guard.check("Map.remaining_ttl")
+            await group.retry(group.read_barrier)
+        if calls.level >= TTL_LEVEL:
+            return await self._read(self._trioraft_ttl, key)
+        now = await self.expire()
+        found, expires = await self._find(key)
+        return None if found is None else seconds_until(expires, now)
+
     async def _read(
         self, ask: Callable[P, Awaitable[tuple[T, float]]], *args: P.args, **kwargs: P.kwargs
     ) -> T:
@@ -412,47 +631,46 @@ class Map(WithQuota, Generic[V]):
         expire the keys and query again.
         """
         answer, expires = await ask(*args, **kwargs)
-        if expires < math.inf and expires <= self._trioraft.time():  # the clock is slow to read
-            with suppress(NotAllowedError):  # a read-only client gets the stale result
+        if expires == math.inf:
+            return answer
+        calls, name = self._trioraft, getattr(ask, "__qualname__", "")
+        reports_due = calls.level >= TTL_LEVEL and name in _map_reads.BY_QUERY
+        if expires <= (DUE if reports_due else calls.time()):
+            try:
                 await self.expire()
                 answer, _ = await ask(*args, **kwargs)
+            except NotAllowedError:
+                if reports_due:
+                    answer = await self._trioraft_unexpired(name, [*args], kwargs)
         return answer
 
     @query
     def _find(self, key: str) -> tuple[tuple[V, int] | None, float]:
-        check_key(key)
-        value, version, expires = self._items.get(key, _MISSING)
-        return ((value, version), expires) if expires > _now(self) else (None, math.inf)
+        return _map_reads.find(self, logged_time(self), key)
 
     @of_library(LEVEL, is_operation=False)
     @query
     def _trioraft_find(self, keys: list[str]) -> tuple[dict[str, tuple[Any, int]], float]:
-        found: dict[str, tuple[Any, int]] = {}
-        earliest, room, now = math.inf, page_bytes_max(self), _now(self)
-        long_room = room - PAGE_BYTES // 2
-        for key in dict.fromkeys(take_keys("keys", keys)):
-            value, version, expires = self._items.get(key, _MISSING)
-            if expires <= now:
-                continue
-            room -= logical_size((key, value, version))
-            if found and room < 0:
-                raise ConfigError(
-                    f"these keys and their values exceed {page_bytes_max(self)} bytes: read fewer"
-                    " of them in one call"
-                )
-            if room < long_room and self._trioraft.may_postpone and not _is_step(self):
-                raise Postponed  # many values, each too small to move the group to a thread
-            found[key], earliest = (value, version), min(earliest, expires)
-        return found, earliest
+        return _map_reads.find_many(self, logged_time(self), keys)
 
     @query
     def _scan(
         self, prefix: str, after: str, limit: int
     ) -> tuple[tuple[list[tuple[str, V, int]], str | None], float]:
-        now = _now(self)
-        page, end = take_page(self, self._items, prefix, after, limit, lambda item: item[2] > now)
-        rows = [(key, value, version) for key, (value, version, _) in page]
-        return (rows, end), min((expires for _, (_, _, expires) in page), default=math.inf)
+        return _map_reads.scan(self, logged_time(self), prefix, after, limit)
+
+    @of_library(TTL_LEVEL, is_operation=False)
+    @query
+    def _trioraft_ttl(self, key: str) -> tuple[float | None, float]:
+        return _map_reads.remaining_ttl(self, logged_time(self), key)
+
+    @of_library(TTL_LEVEL, is_operation=False)
+    @query
+    def _trioraft_unexpired(self, name: str, args: list[Any], kwargs: dict[str, Any]) -> Any:
+        """Repeat a read without the keys that are due, for a caller that may not call `expire`."""
+        if name not in _map_reads.BY_QUERY:
+            raise ConfigError(f"{repr_of(name)} is not a read of a map")
+        return _map_reads.BY_QUERY[name](self, estimate(self), *args, **kwargs)[0]
 
     @query
     def count(self) -> int:
@@ -513,7 +731,8 @@ class Map(WithQuota, Generic[V]):
         time.
 
         Args:
-            now: the caller's estimate of log time, or None if it may not call `expire`.
+            now: the caller's estimate of log time, or None if it may not call `expire`. From
+                `TTL_LEVEL` on, this replica uses its own.
             expired_at: the log time of the caller's last `expire`, which this replica may lack.
             trioraft_quiet: after a sleep, a version up to which nothing changed under the prefix.
         """
@@ -521,6 +740,9 @@ class Map(WithQuota, Generic[V]):
         # Nothing can expire in a locked map, and each attempt would take a place in its line.
         is_locked = self._trioraft_lock()[0] is not None
         expires = _next_expiry(self) if self._time >= expired_at and not is_locked else math.inf
+        if now is not None and expires < math.inf and self._trioraft.level >= TTL_LEVEL:
+            now = estimate(self)
+            expires = DUE if expires <= now else expires
         left = math.inf if now is None else expires - now
         is_soon = left <= ROUND_SECONDS
         # After a sleep, `now` is outdated, and the next round would not know the skipped versions.
@@ -555,24 +777,48 @@ def _context(store: Map[Any]) -> ApplyContext:
     return (running and running.context) or store.context
 
 
-def _is_step(store: Map[Any]) -> bool:
-    running = store._trioraft._running
-    return running is not None and running.context is not None
+def _has(store: Map[Any], key: str, version: int | None) -> bool:
+    """Whether a key exists, with this version if one is given."""
+    found = store._version_of(key)
+    if version is not None:
+        check_write({key: version}, {}, [], None)
+    return bool(found) and version in (None, found)
 
 
-def _now(store: Map[Any]) -> float:
-    """Return the log time for the running query. Only a step of a transaction has its own."""
-    running = store._trioraft._running
-    return store._time if running is None or running.context is None else running.context.time
+def _holder_of(store: Map[Any], key: str) -> int | None:
+    holders = store._trioraft_holders
+    return holders.get(key) if holders and store._version_of(key) else None
 
 
-async def _require_level(store: Map[Any], name: str) -> None:
+def _replace(store: Map[Any], key: str, value: Any) -> int:
+    _, version, expires = store._items[key]
+    check_room(store, store._items, key, (value, version, expires))
+    version = store._note(key, value)
+    store._items[key] = value, version, expires
+    return version
+
+
+def _touch(store: Map[Any], key: str, ttl: float | None) -> None:
+    value, version, before = store._items[key]
+    expires = math.inf if ttl is None else store._time + ttl
+    if ttl is None:
+        store._forget_time(key)
+    elif before < math.inf:
+        del store._due[_place(before, key)]
+    store._items[key] = value, version, expires
+    if expires < before:
+        _schedule(store, key, expires)
+    elif ttl is not None:
+        store._due[_place(expires, key)] = key  # no watcher has to wake earlier
+
+
+async def _require_level(store: Map[Any], name: str, level: int = LEVEL) -> None:
     """Check the feature level here, so that the error names the public method."""
     calls = store._trioraft
-    if calls.level < LEVEL:
+    if calls.level < level:
         group = calls.check(name)
         group.loop_guard.check(name)
-        await calls.caller.require_level(group, LEVEL, name)
+        await calls.caller.require_level(group, level, name)
 
 
 async def _write(
@@ -659,7 +905,7 @@ def _place(expires: float, key: str) -> str:
     return f"{expires:015.3f}{key}"
 
 
-_REPAIR: Final = "Open the group as an untyped Map to read it, or put a value that fits"
+REPAIR: Final = "Open the group as an untyped Map to read it, or put a value that fits"
 
 
 class _TypedMap(Typed, Map[V]):
@@ -667,6 +913,8 @@ class _TypedMap(Typed, Map[V]):
 
     put = encoding(Map.put, "value")
     put_if = encoding(Map.put_if, "value")
+    replace = encoding(Map.replace, "value")
+    increment = encoding(Map.increment, "amount")  # rejects a type that an integer does not fit
 
     @as_step(_map_steps.find)
     async def find(self, key: str) -> tuple[V, int] | None:
@@ -674,7 +922,7 @@ class _TypedMap(Typed, Map[V]):
             return None
         plain, version = found
         decode = self._trioraft_values.decode
-        return await decode_anywhere(decode, plain, key, version, _REPAIR), version
+        return await decode_anywhere(decode, plain, key, version, REPAIR), version
 
     @as_step(_map_steps.scan)
     async def scan(
@@ -684,7 +932,7 @@ class _TypedMap(Typed, Map[V]):
         decode = self._trioraft_values.decode
 
         def decode_rows(page: list[tuple[str, Any, int]]) -> list[tuple[str, V, int]]:
-            return [(key, decode(plain, key, at, _REPAIR), at) for key, plain, at in page]
+            return [(key, decode(plain, key, at, REPAIR), at) for key, plain, at in page]
 
         return await decode_anywhere(decode_rows, rows), end
 
@@ -697,7 +945,7 @@ class _TypedMap(Typed, Map[V]):
 
     def _trioraft_decode(self, found: dict[str, tuple[Any, int]]) -> dict[str, tuple[V, int]]:
         decode = self._trioraft_values.decode
-        return {key: (decode(plain, key, at, _REPAIR), at) for key, (plain, at) in found.items()}
+        return {key: (decode(plain, key, at, REPAIR), at) for key, (plain, at) in found.items()}
 
 
 for _name in ("find", "scan", "watch"):

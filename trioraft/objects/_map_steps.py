@@ -27,6 +27,10 @@ def find(store: Map[Any], key: str) -> Step[Any]:
     return step(store._find, key)._then(finish)
 
 
+def remaining_ttl(store: Map[Any], key: str) -> Step[Any]:
+    return step(store._trioraft_ttl, key)._then(lambda result: result[0])
+
+
 def get_many(store: Map[Any], keys: Iterable[str]) -> Step[Any]:
     return find_many(store, keys)._then(lambda found: {key: found[key][0] for key in found})
 

@@ -2,18 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, Generic, TypeVar
 from zlib import crc32
 
 from .._errors import ConfigError
-from ..replicated import as_step, step
+from ..replicated import Step, as_step, prefer_mixins, step
 from ._batches import check_write, take_items, take_keys
 from ._collections import check_key
 from ._map import Map
 from ._quota import check_quota
 
 V = TypeVar("V")
+
+
+def _on_shard(name: str) -> Callable[..., Step[Any]]:
+    """Return the builder of a step that calls a method of the key's shard."""
+
+    def build(store: ShardedMap[Any], key: str, *args: Any, **kwargs: Any) -> Step[Any]:
+        return step(getattr(store.shard(key), name), key, *args, **kwargs)
+
+    return build
 
 
 class ShardedMap(Generic[V]):
@@ -38,6 +48,15 @@ class ShardedMap(Generic[V]):
     Leaders and replicas may move freely. Each shard has its own versions, and changes in different
     shards are not ordered.
     """
+
+    _trioraft_added = (
+        *("replace", "increment", "touch"),
+        *("remaining_ttl", "ephemeral", "delete_prefix"),
+    )
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        prefer_mixins(cls)
 
     def __init__(self, shards: Sequence[Map[V]]) -> None:
         if not shards:
@@ -95,6 +114,36 @@ class ShardedMap(Generic[V]):
     async def delete(self, key: str) -> bool:
         """See `Map.delete`."""
         return await self.shard(key).delete(key)
+
+    async def delete_prefix(self, prefix: str) -> int:
+        """Call `Map.delete_prefix` on each shard in turn, and return the sum."""
+        return sum([await shard.delete_prefix(prefix) for shard in self.shards])
+
+    @as_step(_on_shard("replace"))
+    async def replace(self, key: str, value: V, version: int | None = None) -> int | None:
+        """See `Map.replace`."""
+        return await self.shard(key).replace(key, value, version)
+
+    @as_step(_on_shard("increment"))
+    async def increment(self, key: str, amount: int = 1, ttl: float | None = None) -> int:
+        """See `Map.increment`."""
+        return await self.shard(key).increment(key, amount, ttl)
+
+    @as_step(_on_shard("touch"))
+    async def touch(self, key: str, ttl: float | None, version: int | None = None) -> bool:
+        """See `Map.touch`."""
+        return await self.shard(key).touch(key, ttl, version)
+
+    @as_step(_on_shard("remaining_ttl"))
+    async def remaining_ttl(self, key: str) -> float | None:
+        """See `Map.remaining_ttl`."""
+        return await self.shard(key).remaining_ttl(key)
+
+    def ephemeral(
+        self, key: str, value: V, *, ttl: float = 10.0
+    ) -> AbstractAsyncContextManager[int]:
+        """See `Map.ephemeral`."""
+        return self.shard(key).ephemeral(key, value, ttl=ttl)
 
     async def set_quota(self, bytes_max: int | None) -> None:
         """Give each shard an equal share of `bytes_max`; see `Map.set_quota`. A write is rejected

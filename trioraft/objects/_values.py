@@ -246,12 +246,15 @@ class _Converting:
         """See `Method.convert`."""
         values = (self.owner if machine is None else machine)._trioraft_values
         if (name := self.encoded) is not None:
-            position = cast("Method[..., Any]", self).body.names.index(name)
+            body = cast("Method[..., Any]", self).body
+            position = body.names.index(name)
             if name in kwargs:
                 kwargs = kwargs | {name: values.encode(kwargs[name], name, sender)}
             elif position < len(args):
                 value = values.encode(args[position], name, sender)
                 args = (*args[:position], value, *args[position + 1 :])
+            elif name in body._defaults:
+                kwargs = kwargs | {name: values.encode(body._defaults[name], name, sender)}
         decode = self.decode
         return args, kwargs, lambda result: result if decode is None else decode(values, result)
 

@@ -32,6 +32,9 @@ V = TypeVar("V")
 LEADER_TIMEOUT: Final = 10.0
 """Seconds for which a watch on a member waits for a leader."""
 
+_PAUSE_MAX: Final = 0.5
+"""The longest pause, in seconds, between calls of `expire` that remove nothing."""
+
 
 def _past_lock(name: str, arguments: dict[str, Any]) -> list[Any]:
     """Return a query that runs on a locked map, by waiting for a lock that cannot exist. A watch
@@ -58,6 +61,8 @@ class Watch(Generic[V]):
         """The estimated lead of the local clock over log time, in seconds."""
         self._expired_at = 0.0
         """The log time of this watcher's last `expire`."""
+        self._pause: tuple[int | None, float] = None, 0.0
+        """The position at the last `expire`, and the seconds to wait before another one there."""
         self._origin: tuple[int, int, int] | None = None
         """The local replica's map version, term and last log index when the watch was created."""
         self._asked: trio.Event | None = None
@@ -217,6 +222,11 @@ class Watch(Generic[V]):
         page, self._after, expires = answer
         self._ready.extend(page)
         if not page and expires <= calls.time() - self._ahead:
+            # A replica whose estimate is ahead of the log reports the same key again and again.
+            pause = self._pause[1] if self._pause[0] == self._after else 0.0
+            self._pause = None, 0.0  # a caller that polls with short timeouts must get past this
+            await trio.sleep(pause)
+            self._pause = self._after, min(2 * pause + 0.002, _PAUSE_MAX)
             await self._with_leader(self._expire)
 
     async def _ask(self, name: str, arguments: dict[str, Any]) -> Any:

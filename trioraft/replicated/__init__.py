@@ -67,6 +67,7 @@ from ._checking import (
     check_step as check_step,
     records_fields as records_fields,
 )
+from ._classes import prefer_mixins as prefer_mixins
 from ._context import CommandContext as CommandContext, SentMessage as SentMessage
 from ._converting import (
     body_of as body_of,

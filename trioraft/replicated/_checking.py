@@ -47,7 +47,7 @@ BYTES_MAX: Final = 1 << 20
 GROUPS_MAX: Final = 16
 STEPS_MAX: Final = 100
 
-_PRIVATE_STEPS: Final = frozenset({"_find", "_scan", "_trioraft_find"})
+_PRIVATE_STEPS: Final = frozenset({"_find", "_scan", "_trioraft_find", "_trioraft_ttl"})
 """The private queries of built-in types that may be steps. Others read a replica's own clock."""
 
 

@@ -36,7 +36,7 @@ def check_class(cls: type[Replicated], library: type, *, is_base: bool) -> None:
     else:
         _check_names(cls, library)
         _check_shared(cls)
-        _prefer_mixins(cls)
+        prefer_mixins(cls)
         watch_plain_methods(cls, _OVERRIDABLE)
     _check_errors(cls)
 
@@ -126,7 +126,7 @@ def find_methods(cls: type[Replicated]) -> dict[str, Command[..., Any] | Query[.
     return methods
 
 
-def _prefer_mixins(cls: type[Replicated]) -> None:
+def prefer_mixins(cls: type) -> None:
     """Keep methods that the library added to a released class from shadowing those of a user's
     mixin that comes later in the MRO. A built-in type lists its plain ones in `_trioraft_added`.
     """

@@ -46,8 +46,9 @@ class Step(Generic[R_co]):
         return f"<step {self._name}(){' or abort' if self._aborts else ''}>"
 
     def or_abort(self: Step[R | None]) -> Step[R]:
-        """Return this step of `Map.put_if`, `Map.write_if` or `Map.delete` in a form that aborts
-        the transaction with `ConditionFailedError` where it would have returned None or False::
+        """Return this step of `Map.put_if`, `Map.write_if`, `Map.replace`, `Map.touch` or
+        `Map.delete` in a form that aborts the transaction with `ConditionFailedError` where it
+        would have returned None or False::
 
             claim = step(addresses.put_if, address, name, 0).or_abort()
             await cluster.atomically(claim, step(users.put, name, address))
@@ -94,8 +95,8 @@ def step(method: Any, /, *args: Any, **kwargs: Any) -> Step[Any]:
 
     Args:
         method: a command or query of an opened object. It may also be `get`, `find`, `get_many`,
-            `find_many`, `scan`, `put_many` or `write_if` of a `Map`, or `get`, `put` or `delete` of
-            a `ShardedMap`.
+            `find_many`, `scan`, `remaining_ttl`, `put_many` or `write_if` of a `Map`, or a call for
+            one key of a `ShardedMap`.
 
     Raises:
         TypeError: `method` is anything else, or the arguments do not match its signature.

@@ -50,6 +50,16 @@ def step(changes: Sequence[Change[int]], state: State, call: TimedCall) -> list[
             writes, result = values, version + len(values)
         case "delete", key:
             writes, result = {key: None} if key in items else {}, key in items
+        case "increment", key, amount:
+            result = items.get(key, (0, 0))[0] + amount
+            writes = {key: result}
+        case "replace", key, value:
+            writes, result = ({key: value}, version + 1) if key in items else ({}, None)
+        case "touch", key, _:
+            result = key in items
+        case "delete_prefix", prefix:  # so few keys take one command
+            writes = {key: None for key in items if key.startswith(prefix)}
+            result = len(writes)
         case "write_if", expected, values, deleted:
             result = None
             if all(items.get(key, (None, 0))[1] == at for key, at in expected.items()):
@@ -104,7 +114,7 @@ class Workload:
 
     async def _act(self, call: Callable[..., Any], rng: random.Random) -> None:
         keys = rng.sample(KEYS, rng.randint(2, 4))
-        match rng.randrange(7):
+        match rng.randrange(12):
             case 0:
                 await call("put", keys[0], *self._values(keys[:1]).values())
             case 1:
@@ -113,6 +123,14 @@ class Workload:
                 await call("put_many", self._values(keys))
             case 3:
                 await call("get_many", keys)
+            case 4:
+                await call("increment", keys[0], *self._values(keys[:1]).values())
+            case 5:
+                await call("replace", keys[0], *self._values(keys[:1]).values())
+            case 6:
+                await call("touch", keys[0], rng.choice((None, 1e6)))
+            case 7:
+                await call("delete_prefix", keys[0][:2])
             case _:
                 found = await call("find_many", keys)
                 expected = {key: found.get(key, (None, 0))[1] for key in keys}

@@ -51,11 +51,34 @@ def _add_map_commands(commands: Commands) -> None:
     )
     parser.add_argument("--ttl", type=_key_ttl, metavar="SECONDS", help="let the key expire")
     _add_condition(parser, "only if the key has this version; 0 means that it does not exist")
+    parser.add_argument(
+        "--keep-ttl", action="store_true", help="keep the key's expiry; exit with 3 if missing"
+    )
+    parser.add_argument(
+        "--ephemeral",
+        action="store_true",
+        help="renew the key until Ctrl-C or SIGTERM, and then delete it (default --ttl: 10)",
+    )
+
+    parser = _add_for_key(
+        commands, "increment", "_map:increment", "add to the integer under a key, and print the sum"
+    )
+    parser.add_argument("--by", type=int, default=1, metavar="N", help="the amount (default: 1)")
+    parser.add_argument("--ttl", type=_key_ttl, metavar="SECONDS", help="let a new key expire")
+
+    _add_for_key(commands, "ttl", "_map:ttl", "print the seconds until a key expires, or never")
+
+    parser = _add_for_key(commands, "touch", "_map:touch", "set when a key expires")
+    parser.add_argument("ttl", type=_new_ttl, metavar="SECONDS", help="the new ttl, or never")
+    _add_condition(parser, "only if the key has this version")
 
     parser = _add_for_key(
         commands, "delete", "_map:delete", "remove a key, and print 1, or 0 if missing"
     )
     _add_condition(parser, "only if the key has this version")
+    parser.add_argument(
+        "--prefix", action="store_true", help="remove all keys that start with KEY, and count them"
+    )
 
     parser = _add_for_prefix(commands, "scan", "_map:scan", "list keys and values in key order")
     parser.add_argument("--keys-only", action="store_true", help="omit the values")
@@ -106,6 +129,10 @@ def _key(text: str) -> str:
 
 def _key_ttl(text: str) -> float:
     return timeout(text, longest=1e10)
+
+
+def _new_ttl(text: str) -> float | None:
+    return None if text == "never" else _key_ttl(text)
 
 
 def _add_lock(commands: Commands) -> None:

@@ -154,6 +154,8 @@ class History:
         self.exchanged: Final[dict[Index, Applied]] = {}
         """The entries that carry timers, messages and transactions."""
         self.asked: Final[list[RecordedCall]] = []
+        self.estimates: Final[dict[bytes, list[tuple[Moment, float]]]] = {}
+        """The estimates of the log's time that the queries of a `Map` used, by their result."""
         self.transactions: Final[dict[int, RecordedCall]] = {}
         """The calls of `atomically` that this group coordinates, by key."""
         self.last_index: list[tuple[float, Index]] = [(-math.inf, 0)]

@@ -13,6 +13,7 @@ from ..._machine import ApplyContext
 from ..._types import GroupId
 from ...client._group import RemoteGroup
 from ...group import Postponed, ReadLevel
+from ...objects import Map
 from ...replicated import Body, Call, Replicated, calls_of, logged_bodies, open_answer
 from ...replicated._calls import Calls
 from ...replicated._results import Outcome, encoded, is_success, is_unknown
@@ -94,7 +95,12 @@ class Recorder:
             context: ApplyContext | None,
             is_local: bool = False,
         ) -> Any:
+            local = calls.local
+
             def note(answer: Any) -> Any:
+                if context is None and isinstance(machine, Map) and calls.local is not local:
+                    estimates = history.estimates.setdefault(comparable(encoded(answer)), [])
+                    estimates.append((self._now(), calls.local[1]))
                 if context is not None and calls not in self._in_exchange:
                     call = Call(*bodies[body], arguments)
                     history.note(call, comparable(encoded(answer)), context, calls.level)

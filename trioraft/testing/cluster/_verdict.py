@@ -266,12 +266,20 @@ class _Replay:
         self._answers.clear()
         self._open = [one for one in self._open if self._windows[id(one)][1] >= index]
         for query in self._open:
-            if self._ask(query) == query.answer:
+            if any(self._ask(query, time) == query.answer for time in self._estimates(query)):
                 self._possible[id(query)].append(index)
 
-    def _ask(self, query: RecordedCall) -> bytes | None:
-        question = encode_value([query.name, query.arguments])
+    def _estimates(self, query: RecordedCall) -> set[float | None]:
+        """Return the estimates of the log's time that a query may have used. None: it used none."""
+        used = self._history.estimates.get(query.answer, [])
+        first, last = (bisect_left(used, (at, 0.0)) for at in (query.began, query.ended))
+        return {None, *(time for _, time in used[first:last])}
+
+    def _ask(self, query: RecordedCall, time: float | None) -> bytes | None:
+        question = encode_value([query.name, query.arguments, time])
         if question not in self._answers:
+            if self._history.estimates:
+                calls_of(self.machine).local = None if time is None else (None, time)
             try:
                 answer = comparable(self._run_query(query))
             except Exception:  # noqa: BLE001  # an undeclared error, which matches no result
