@@ -101,8 +101,7 @@ async def put(options: Namespace) -> int:
 
 async def _hold(options: Namespace, store: Map[Any], value: Any) -> int:
     """Keep an ephemeral key until a signal arrives."""
-    late = trio.move_on_after(options.timeout)
-    with bounded(math.inf, is_write=True), late:
+    with bounded(math.inf, is_write=True), trio.move_on_after(options.timeout) as late:
         async with store.ephemeral(options.key, value, ttl=options.ttl or 10.0) as version:
             late.deadline = math.inf
             with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
