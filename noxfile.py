@@ -204,9 +204,9 @@ def lint(session: nox.Session) -> None:
 
 @nox.session
 def typing(session: nox.Session) -> None:
-    """Type-check the library, and a program that uses all of its public API."""
+    """Type-check the library, and programs that use all of its public API."""
     install(session, "typing")
-    session.run("mypy", "--strict", "trioraft", "_trioraft_pytest.py", "tests/typing/public_api.py")
+    session.run("mypy", "--strict", "trioraft", "_trioraft_pytest.py", "tests/typing")
 
 
 @nox.session

@@ -8,6 +8,9 @@
 The functions take the same arguments and raise the same errors as their asynchronous counterparts.
 `connect`, `open_manager` and `open_node` return an open `Portal`, so ``with`` is optional.
 `timeout` limits how long any call may take.
+
+``BlockingCluster``, ``BlockingMap`` and their like name the proxies in annotations. Type checkers
+read them from ``blocking.pyi``. At run time, they are aliases of `Portal` and the built-in types.
 """
 
 import typing as _typing
@@ -34,6 +37,12 @@ _lazy.export(
         ".bridge": (
             "Portal connect=connect_blocking open_http=open_http_blocking"
             " open_manager=open_manager_blocking open_node=open_node_blocking timeout"
+            " BlockingCluster=Portal BlockingManager=Portal"
+        ),
+        ".objects": (
+            "BlockingCounter=Counter BlockingElection=Election BlockingLock=Lock BlockingMap=Map"
+            " BlockingQueue=Queue BlockingSemaphore=Semaphore BlockingSet=Set"
+            " BlockingShardedMap=ShardedMap BlockingWatch=Watch"
         ),
     },
 )

@@ -15,7 +15,7 @@ import math
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, ClassVar, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar, cast
 
 import trio
 
@@ -198,6 +198,10 @@ class Replicated(StateMachine):
     _trioraft_fields: ClassVar[FieldTable]
 
     _trioraft: Calls
+
+    if TYPE_CHECKING:
+        # `list` is invariant, so this lets ``blocking.pyi`` tell a class from its subclasses.
+        def _trioraft_exactly(self) -> list[Self]: ...
 
     # NB: this returns a `cls`, but the annotation `Self` would hide the parameters of `__init__`.
     def __new__(cls, *_: Any, **__: Any) -> Replicated:  # noqa: PYI034  # see above
