@@ -112,3 +112,8 @@ def use_own_classes(cluster: BlockingCluster, kind: type[trioraft.Replicated]) -
     assert_type(cluster.create_group("a", Visits), Any)
     assert_type(cluster.create_group("a", BlockingShelf).put("Emma"), int)
     cluster.find_group("a", BlockingShelf).put(5)  # type: ignore[arg-type]
+
+
+def add_a_group(node: trioraft.blocking.BlockingManager) -> None:
+    node.add_group(7, assert_type(Visits(), Visits), members={1})
+    node.add_group(8, Semaphore("3"), members={1})  # type: ignore[arg-type]

@@ -18,7 +18,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, ClassVar, Final, cast
+from typing import Any, ClassVar, Final, Self, cast
 
 import trio
 
@@ -169,8 +169,8 @@ class ReplicatedDatabase(Replicated, is_base=True):
                 )
         cls._trioraft_newest = max(cls._trioraft_newest, *cls.schema, 1)
 
-    def __new__(cls, *_: Any, **__: Any) -> ReplicatedDatabase:  # noqa: PYI034  # as in `Replicated`
-        machine = cast(ReplicatedDatabase, super().__new__(cls))
+    def __new__(cls, *_: Any, **__: Any) -> Self:
+        machine = super().__new__(cls)
         # NB: a subclass's `__init__` may not call this one.
         ReplicatedDatabase.__init__(machine)
         return machine

@@ -203,8 +203,7 @@ class Replicated(StateMachine):
         # `list` is invariant, so this lets ``blocking.pyi`` tell a class from its subclasses.
         def _trioraft_exactly(self) -> list[Self]: ...
 
-    # NB: this returns a `cls`, but the annotation `Self` would hide the parameters of `__init__`.
-    def __new__(cls, *_: Any, **__: Any) -> Replicated:  # noqa: PYI034  # see above
+    def __new__(cls, *_: Any, **__: Any) -> Self:
         if getattr(cls.__init__, "noting", None) is not cls:
             _record_initial_state(cls)
         machine = super().__new__(cls)
@@ -796,7 +795,7 @@ T = TypeVar("T", bound=Replicated)
 
 def make_stub(kind: type[T]) -> T:
     """Return a stateless proxy of class `kind`, for a client. Bind it with `join_group`."""
-    stub = cast("T", kind.__new__(stub_class(kind)))
+    stub = kind.__new__(cast("type[T]", stub_class(kind)))
     stub._trioraft.version = stub._trioraft.level = 0
     stub._trioraft.has_history = True  # the contacted node makes a new group strict
     return stub
