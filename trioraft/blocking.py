@@ -42,7 +42,7 @@ _lazy.export(
         ".objects": (
             "BlockingCounter=Counter BlockingElection=Election BlockingLock=Lock BlockingMap=Map"
             " BlockingQueue=Queue BlockingSemaphore=Semaphore BlockingSet=Set"
-            " BlockingShardedMap=ShardedMap BlockingWatch=Watch"
+            " BlockingShardedMap=ShardedMap BlockingLease=Lease BlockingWatch=Watch"
         ),
     },
 )

@@ -51,6 +51,8 @@ def use_maps(cluster: BlockingCluster) -> None:
         assert_type(change.value, Decimal | None)
     steps = trioraft.step(prices.get, "tea"), trioraft.step(prices.delete, "tea")
     assert_type(cluster.atomically(*steps), tuple[Decimal | None, bool])
+    with prices.ephemeral("offer", Decimal(1)):
+        assert_type(prices.increment("views"), int)
     prices.putt("tea", Decimal(1))  # type: ignore[attr-defined]
     prices.put("tea", "1")  # type: ignore[arg-type]
     prices.put_many({"tea": "1"})  # type: ignore[dict-item]
@@ -79,6 +81,8 @@ def use_the_other_types(cluster: Portal) -> None:
     with cluster.open("a", Queue[str]).work() as job:
         assert_type(job, Job[str])
     cluster.open("a", Lock).hold(tll=5)  # type: ignore[call-arg]
+    lease = assert_type(cluster.open("a", Lock).acquire(), trioraft.blocking.BlockingLease)
+    assert_type((lease.token, lease.release()), tuple[int, bool])
 
 
 async def mix_up_the_styles(prices: BlockingMap[Decimal]) -> None:
