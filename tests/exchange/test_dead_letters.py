@@ -274,6 +274,9 @@ async def test_messages_wait_in_order_for_a_queue_without_filling_its_log(virtua
         await trio.sleep(30)
         assert last_index(node, 2) == before
         assert "full queue" in stuck(node)["u#2"].error
+        await queue.set_size(4)
+        await eventually(lambda: jobs(queue) == [0, 1, 2, 3])
+        await queue.set_size(2)
         for expected in range(30):
             async with queue.work() as job:
                 assert job.body == expected

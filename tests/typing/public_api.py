@@ -23,10 +23,14 @@ from trioraft.objects import (
     Election,
     Grant,
     Job,
+    Lease,
     LeaseLostError,
     Lock,
+    LockTakenError,
+    LockUnreachableError,
     Map,
     Queue,
+    QueueEmptyError,
     QueueFullError,
     ReplicatedDatabase,
     Semaphore,
@@ -366,6 +370,12 @@ async def take_turns(lock: Lock, semaphore: Semaphore, election: Election) -> No
     async with election.lead("reports") as term:
         assert_type(term.token, int)
     assert_type(await election.holders("reports"), dict[int, str])
+    try:
+        lease = assert_type(await lock.acquire("printer", timeout=0), Lease)
+    except (LockTakenError, LockUnreachableError):
+        return
+    assert_type(await lock.revoke("printer", lease.token), dict[int, str])
+    assert_type(lease.is_lost or await lease.release(), bool)
 
 
 async def do_jobs(queue: Queue[list[int]]) -> None:
@@ -376,7 +386,9 @@ async def do_jobs(queue: Queue[list[int]]) -> None:
         async with queue.work() as job:
             assert_type(job, Job[list[int]])
             assert_type(job.body, list[int])
-    except (LeaseLostError, QueueFullError):
+        await queue.reject((await queue.take(timeout=0)).key, "malformed")
+        assert_type(await queue.set_size(5), int)
+    except (LeaseLostError, QueueEmptyError, QueueFullError):
         pass
     job = await queue.take(lease=5.0)
     await queue.extend(job.key)

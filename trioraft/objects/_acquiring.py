@@ -196,7 +196,11 @@ def _checked_request(
 
 
 async def acquire_slot(
-    places: _Places, name: str, ttl: float, owner: str, timeout: float | None
+    places: _Places,
+    name: str,
+    ttl: float,
+    owner: str,
+    timeout: float | None,  # noqa: ASYNC109, RUF100  # as for `hold`
 ) -> Lease:
     """Acquire a slot, and start its renewals."""
     request = _checked_request(places, name, ttl, owner, timeout)

@@ -17,7 +17,12 @@ class _Acquirable(_Places):
     _trioraft_added = ("acquire",)
 
     async def acquire(
-        self, name: str = "", *, ttl: float = 10.0, owner: str = "", timeout: float | None = None
+        self,
+        name: str = "",
+        *,
+        ttl: float = 10.0,
+        owner: str = "",
+        timeout: float | None = None,  # noqa: ASYNC109, RUF100  # as for `hold`
     ) -> Lease:
         """Acquire a name, and return a `Lease` that is renewed until you release it.
 

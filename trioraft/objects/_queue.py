@@ -367,7 +367,7 @@ class Queue(WithQuota, Generic[V]):
     def _trioraft_is_rejected(self, id: str, key: int) -> bool:
         return id in self._dead and ~Record(*self._dead[id]).key == key
 
-    async def take(self, lease: float = 60.0, *, timeout: float | None = None) -> Job[V]:
+    async def take(self, lease: float = 60.0, *, timeout: float | None = None) -> Job[V]:  # noqa: ASYNC109, RUF100  # cancelling could leave a job leased
         """Wait for a job, and return it. Call `extend` before the lease expires, and report the
         outcome with `done`, `fail` or `put_back`. `work` does all of this for you.
 

@@ -290,6 +290,9 @@ BUILT_IN: Final = [
         ("_trioraft_take", 7, 500.0),
         ("extend", 7, 500.0),
         ("fail", 7, "reason", 1.0),
+        ("_trioraft_take", 8, 500.0),
+        ("reject", 8, "reason"),
+        ("set_size", 5),
         ("remove", "a"),
     ),
     *_commands(
@@ -298,6 +301,8 @@ BUILT_IN: Final = [
         ("_trioraft_acquire", "a", "other", 8, 5.0, True, None),
         ("_trioraft_answer", "a", [8]),
         ("_renew", "a", 7),
+        ("revoke", "a", 9),
+        ("_trioraft_leave", "a", 8),
         ("_leave", "a", 7),
         ("_trioraft_withdraw", "a", [8]),
     ),
