@@ -23,8 +23,9 @@ Invariants:
 2. Every call gets exactly one result, even if the loop or the program exits.
 3. Exceptions keep their traceback from the loop.
 
-`_thread` has the loop and its job queue, and `_signals` the SIGTERM handler. `_remote` has what the
-proxies of `_asyncio` and `_blocking` share. `_client`, `_node` and `_web` wrap the top-level
+`_thread` has the loop and its job queue, and `_green` rejects processes that cannot run it.
+`_signals` has the SIGTERM handler, and `_unwinding` what that does to blocks. `_remote` has what
+the proxies of `_asyncio` and `_blocking` share. `_client`, `_node` and `_web` wrap the top-level
 functions with `_opening`. `trioraft.blocking` exports the API for blocking code.
 """
 

@@ -25,11 +25,13 @@ from contextlib import (
 from functools import partial, wraps
 from types import FrameType, MethodType, TracebackType
 from typing import Any, Final, Self
+from weakref import WeakSet
 
 from .._errors import OutcomeUnknownError, RaftError
 from ._remote import Remote, proxy_class
-from ._signals import on_sigterm
-from ._thread import Bridge, HostedContext, Job, Result
+from ._signals import is_main_thread, on_sigterm
+from ._thread import Bridge, HostedContext, Job, Result, WithdrawnError
+from ._unwinding import LeaseBlock, is_unwinding
 
 _BUSY: Final = 0.8
 """An asyncio loop counts as busy above this CPU utilization."""
@@ -45,6 +47,17 @@ _WORK: Final = 1e-3
 
 _IDLE: Final = 0.05
 """Seconds between two checks of a loop that is not busy."""
+
+_POLL: Final = 0.01
+"""Seconds between two checks while blocks unwind after SIGTERM."""
+
+_TASK_DEPTH: Final = 8
+"""Loop iterations that a cancellation gets to reach child tasks, one per level of task groups."""
+
+_terminated: Final = WeakSet[asyncio.Task[Any]]()
+"""The tasks that are unwinding after SIGTERM. Another cancellation would abort their cleanup."""
+
+_to_terminate: Final[deque[_LeaseBlock]] = deque()
 
 
 class _Call:
@@ -73,6 +86,7 @@ class AsyncioGateway:
         self._checked_at = self._used = 0.0
         self._due = math.inf
         self._next_check: asyncio.TimerHandle | None = None
+        self.leases: Final[set[LeaseBlock]] = set()
 
     def call(self, function: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
         """Run a coroutine function in the Trio loop, and return its result.
@@ -105,6 +119,14 @@ class AsyncioGateway:
         pause = _WORK if is_busy else _IDLE
         self._checked_at, self._used, self._due = now, used, time.perf_counter() + pause
         self._next_check = self.loop.call_later(pause, self.yield_gil)
+
+    async def wait_unwound(self) -> None:
+        """After SIGTERM, wait for the blocks of other tasks, which need the connection to exit."""
+        if is_unwinding() and is_main_thread() and (task := asyncio.current_task()):
+            _terminated.add(task)
+            while is_unwinding() and any(each.owner is not task for each in self.leases):
+                with suppress(asyncio.CancelledError):  # SIGTERM is postponed for a limited time
+                    await asyncio.sleep(_POLL)
 
     async def end(self) -> None:
         """Stop the bridge without blocking the asyncio loop."""
@@ -212,6 +234,67 @@ class _Block:
         return await self._gateway.call(self._held.wait_end) or is_ours
 
 
+class _LeaseBlock(_Block):
+    """A block that SIGTERM unwinds."""
+
+    _lease: LeaseBlock
+
+    async def enter(self) -> Any:
+        gateway, task = self._gateway, asyncio.current_task()
+        withdraw = partial(gateway.bridge.post, self._held.withdraw)
+        self._lease = LeaseBlock(task, withdraw, partial(gateway.wake, self._queue_termination))
+        gateway.leases.add(self._lease)
+        try:
+            value = await super().enter()
+        except BaseException as error:
+            if isinstance(error, WithdrawnError) and task is not None:
+                _terminated.add(task)
+            self._end()
+            if isinstance(error, WithdrawnError):
+                raise asyncio.CancelledError from None
+            raise
+        self._lease.begin()
+        return value
+
+    async def leave(self, raised: BaseException | None) -> bool:
+        self._lease.stage = "leaving"
+        if is_unwinding() and self._task and isinstance(raised, asyncio.CancelledError):
+            _terminated.add(self._task)
+        try:
+            return await super().leave(raised)
+        finally:
+            self._end()
+
+    def _end(self) -> None:
+        self._gateway.leases.discard(self._lease)
+        self._lease.end()
+
+    def _queue_termination(self) -> None:
+        _to_terminate.append(self)
+        if len(_to_terminate) == 1:
+            _terminate_next(self._gateway.loop, _TASK_DEPTH)
+
+    def terminate(self) -> None:
+        """Cancel the task, unless it is being cancelled already."""
+        if self._task is None or self._task in _terminated:
+            return
+        if self._task.cancelling() > self._cancelling:  # a timeout may yet take that back
+            self._gateway.loop.call_later(_POLL, self.terminate)
+        else:
+            _terminated.add(self._task)
+            self._task.cancel()
+
+
+def _terminate_next(loop: asyncio.AbstractEventLoop, delay: int) -> None:
+    """Cancel blocks oldest first, `delay` loop iterations apart. A task group inside one block then
+    cancels its own tasks, and each of them is cancelled only once.
+    """
+    if not delay:
+        _to_terminate.popleft().terminate()
+    if _to_terminate:
+        loop.call_soon(_terminate_next, loop, delay - 1 if delay else _TASK_DEPTH)
+
+
 class AsyncioRemote(Remote):
     """A proxy for asyncio: asynchronous methods are awaited, and synchronous ones stay
     synchronous.
@@ -236,7 +319,7 @@ class AsyncioRemote(Remote):
     def __repr__(self) -> str:
         return f"<{type(self._target).__name__}, for asyncio>"
 
-    def _like(self, target: Any) -> Remote:
+    def _new_proxy(self, target: Any) -> Remote:
         return proxy_class(AsyncioRemote, type(target))(self._gateway, target)
 
     @classmethod
@@ -254,7 +337,7 @@ class AsyncioRemote(Remote):
     async def __aenter__(self) -> Any:
         if self._block is not None:
             raise RuntimeError(f"{self!r} is in use by another `async with` already")
-        self._block = _Block(self._gateway, self._target)
+        self._block = (_LeaseBlock if self._is_lease else _Block)(self._gateway, self._target)
         try:
             return self._wrap(await self._block.enter())
         except BaseException:
@@ -303,7 +386,10 @@ async def open_on_asyncio(
         gateway.yield_gil()
         try:
             async with AsyncioRemote(gateway, manager) as value:
-                yield value
+                try:
+                    yield value
+                finally:
+                    await gateway.wait_unwound()
         finally:
             await gateway.end()
 
@@ -315,7 +401,7 @@ def _ended_by_sigterm() -> Iterator[None]:
 
     def end(number: int, _frame: FrameType | None) -> None:
         numbers.append(number)
-        if task is not None:
+        if task is not None and (task not in _terminated or len(numbers) > 1):
             loop.call_soon_threadsafe(task.cancel)
 
     with on_sigterm(end):
@@ -325,3 +411,5 @@ def _ended_by_sigterm() -> Iterator[None]:
             if numbers:  # SIGTERM caused this cancellation
                 raise SystemExit(128 + numbers[0]) from None  # noqa: ASYNC104  # see above
             raise
+        if numbers and task in _terminated:  # it was not cancelled again
+            raise SystemExit(128 + numbers[0])

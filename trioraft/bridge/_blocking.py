@@ -11,16 +11,19 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
-from types import FrameType, MethodType, TracebackType
+from types import MethodType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar, overload
 
 from .._errors import ConfigError, OutcomeUnknownError, repr_of
+from .._platform import at_fork
 from .._types import GroupId
+from ..client import Cluster
 from ..objects import ShardedMap
 from ..replicated import Blocking, Replicated, Step
 from ._remote import Remote, proxy_class
-from ._signals import on_sigterm
-from ._thread import Bridge, HostedContext
+from ._signals import on_sigterm, raise_exit
+from ._thread import Bridge, HostedContext, WithdrawnError
+from ._unwinding import LeaseBlock, is_unwinding
 
 B = TypeVar("B", bound=Blocking)
 R1 = TypeVar("R1")
@@ -35,6 +38,21 @@ _identity: Final = ContextVar[tuple[object, object]](
     "trioraft.blocking.caller", default=(None, None)
 )
 """A thread, and the object that identifies it in this context."""
+
+_inherited: Final[list[object]] = []
+"""What a forked child has replaced. It is never freed, because its finalizers would run without
+their loop, on descriptors that the parent still uses.
+"""
+
+_reconnecting = threading.RLock()
+
+
+def _in_child() -> None:
+    global _reconnecting  # noqa: PLW0603  # a lock cannot be reset
+    _reconnecting = threading.RLock()  # another thread of the parent may have held it
+
+
+at_fork(after_in_child=_in_child)
 
 
 def _caller() -> object:
@@ -101,13 +119,34 @@ class BlockingRemote(Remote):
     )
 
     _held: HostedContext | None = None
+    _lease: LeaseBlock | None = None
+    _portal: Portal | None = None
+    """The client that the target belongs to. None for a node, which cannot follow a fork."""
 
     def __repr__(self) -> str:
         return f"<{type(self._target).__name__}, for blocking code>"
 
-    def _like(self, target: Any, timeout: float | None = None) -> Remote:
-        kind = proxy_class(BlockingRemote, type(target))
-        return kind(self._bridge, target, timeout or self._timeout)
+    def _new_proxy(self, target: Any) -> Remote:
+        proxy = proxy_class(BlockingRemote, type(target))(self._bridge, target, self._timeout)
+        proxy._portal = self._portal
+        return proxy
+
+    def _follow_fork(self) -> None:
+        if self._bridge.is_here or self._portal is None:
+            return
+        with _reconnecting:
+            if not self._bridge.is_here:
+                self._reopen(self._portal)
+
+    def _reopen(self, portal: Portal) -> None:
+        if isinstance(self._target, (Replicated, ShardedMap)):
+            reopen = portal._prepare("_reopen", (self._target,), {})
+            self._move(portal._bridge, portal._call(reopen, is_async=False))
+
+    def _move(self, bridge: Bridge, target: Any) -> None:
+        _inherited.append((self._bridge, self._target))
+        self._target = target
+        self._bridge = bridge  # last, because other threads check it without the lock
 
     def _time_left(self) -> float:
         return min(self._timeout, _check_deadline())
@@ -124,17 +163,33 @@ class BlockingRemote(Remote):
     def __enter__(self) -> Any:
         if self._held is not None:
             raise RuntimeError(f"{self!r} is in use by another `with` already")
-        return self._wrap(self._enter())
+        value = self._wrap(self._enter())
+        try:
+            if self._lease is not None:
+                self._lease.begin()
+        except SystemExit as error:  # SIGTERM has arrived, and Python will not call `__exit__`
+            self.__exit__(SystemExit, error, None)
+            raise
+        return value
 
     def _enter(self) -> Any:
         seconds = self._time_left()
         held = self._held = HostedContext(self._target, None)
+        lease = None
+        if self._is_lease:
+            withdraw = partial(self._bridge.post, held.withdraw)
+            lease = self._lease = LeaseBlock(threading.current_thread(), withdraw, raise_exit)
         try:
-            return self._wait(partial(held.enter, self._bridge, _caller()), seconds)
-        except BaseException:
+            value = self._wait(partial(held.enter, self._bridge, _caller()), seconds)
+        except BaseException as error:
             self._held = None
             self._bridge.post(held.abandon)
+            if lease is not None:
+                lease.end()
+            if isinstance(error, WithdrawnError):
+                raise_exit()
             raise
+        return value
 
     def __exit__(
         self,
@@ -142,8 +197,12 @@ class BlockingRemote(Remote):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> bool:
+        lease, self._lease = self._lease, None
+        if lease is not None:
+            lease.stage = "leaving"
         try:
-            return self._leave(error, _until_deadline())
+            # A process that is about to end cannot finish the release in the background.
+            return self._leave(error, math.inf if is_unwinding() else _until_deadline())
         except TimeoutError:
             if _until_deadline():
                 raise
@@ -152,6 +211,9 @@ class BlockingRemote(Remote):
             raise TimeoutError(
                 "the timeout expired before the `with` block had exited; its body ran to the end"
             ) from None
+        finally:
+            if lease is not None:
+                lease.end()
 
     def _leave(self, error: BaseException | None, seconds: float) -> bool:
         held, self._held = self._held, None
@@ -198,6 +260,9 @@ class Portal(BlockingRemote):
 
     `trioraft.blocking.connect` and `trioraft.blocking.open_manager` return one. It closes when its
     ``with`` block ends, when `close` is called, or when the program exits.
+
+    In a forked child, a client and its replicated objects reconnect at their first call, with
+    sessions of their own. Closing it there does not affect the parent.
     """
 
     def __init__(self, manager: AbstractAsyncContextManager[Any], *, is_node: bool) -> None:
@@ -212,6 +277,15 @@ class Portal(BlockingRemote):
             bridge.end()
             raise
         self.__class__ = proxy_class(type(self), type(self._target))
+        if isinstance(self._target, Cluster):
+            self._portal = self
+
+    def _reopen(self, portal: Portal) -> None:
+        self._bridge.check_open()
+        fresh = Portal(self._target._reconnect(), is_node=False)
+        _inherited.append(self._held)
+        self._held = fresh._held
+        self._move(fresh._bridge, fresh._target)
 
     @overload
     def open(
@@ -243,7 +317,9 @@ class Portal(BlockingRemote):
                 f"timeout must be a positive number of seconds, not {repr_of(timeout)}"
             )
         found = self._call(self._prepare("open", (group_id, kind), {}), is_async=False)
-        return self._like(found, timeout)
+        proxy = self._like(found)
+        proxy._timeout = timeout or math.inf
+        return proxy
 
     if TYPE_CHECKING:  # at run time, it is forwarded like any other method
 
@@ -286,7 +362,7 @@ class Portal(BlockingRemote):
 
     def __enter__(self) -> Self:
         if self._is_node:
-            self._signals.enter_context(on_sigterm(_exit))
+            self._signals.enter_context(on_sigterm(raise_exit))
         return self
 
     def __exit__(
@@ -309,10 +385,6 @@ class Portal(BlockingRemote):
             )
 
         __aexit__ = None
-
-
-def _exit(number: int, _frame: FrameType | None) -> NoReturn:
-    raise SystemExit(128 + number)
 
 
 # --- sharded maps ---------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ from typing import Any, ClassVar, Final, NoReturn, Self, TypeVar, cast
 import attrs
 
 from .._deprecation import advice_of, deprecated_like, warn_deprecated
-from ..objects import Watch
+from ..objects import ShardedMap, Watch
 from ..replicated import Method, Replicated
 from ._thread import Bridge, HostedIterator
 
@@ -44,15 +44,21 @@ class Remote:
     _items: HostedIterator | None = None
     _number = 1
     """The sequence number of the next item, when iterating."""
+    _is_lease = False
+    """Whether a replicated object has returned the target, so that SIGTERM unwinds its block."""
 
     def __init__(self, bridge: Bridge, target: Any, timeout: float = math.inf) -> None:
         vars(self).update(_bridge=bridge, _target=target, _timeout=timeout)
+
+    def _follow_fork(self) -> None:
+        """In a forked child, move to a connection of this process if that is possible."""
 
     # --- attributes -------------------------------------------------------------------------------
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(name)
+        self._follow_fork()
         found = getattr(self._target, name)
         if not callable(found):
             return self._wrap(found)
@@ -108,6 +114,7 @@ class Remote:
         self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Callable[[], Any]:
         """Bind a method of the target to its arguments."""
+        self._follow_fork()
         if kwargs:
             kwargs = {key: self._unwrap(value) for key, value in kwargs.items()}
         if not _NEVER_PROXIES.issuperset(map(type, args)):
@@ -116,6 +123,7 @@ class Remote:
 
     def _trioraft_target_of(self, method: Callable[..., Any]) -> Any:
         """Return the target's method for one of this proxy, so that `step` can inspect it."""
+        self._follow_fork()
         return getattr(self._target, method.__name__, method)
 
     def _call(self, function: Callable[[], Any], *, is_async: bool) -> Any:
@@ -141,11 +149,19 @@ class Remote:
 
     def _unwrap(self, value: Any) -> Any:
         """Replace an argument that is a proxy for this loop by its target."""
-        if issubclass(type(value), Remote) and value._bridge is self._bridge:
-            return value._target
+        if issubclass(type(value), Remote):
+            value._follow_fork()
+            if value._bridge is self._bridge:
+                return value._target
         return value
 
     def _like(self, target: Any) -> Remote:
+        """Return a proxy for an object that the target has returned."""
+        proxy = self._new_proxy(target)
+        proxy._is_lease = isinstance(self._target, (Replicated, ShardedMap))
+        return proxy
+
+    def _new_proxy(self, target: Any) -> Remote:
         raise NotImplementedError
 
     # --- iteration --------------------------------------------------------------------------------
@@ -265,13 +281,15 @@ def _context_forwarder(name: str) -> Callable[..., Any]:
     """
 
     def create(self: Remote, /, *args: Any, **kwargs: Any) -> Any:
+        make = self._prepare(name, args, kwargs)
         self._bridge.check_open()
-        return self._like(self._prepare(name, args, kwargs)())
+        return self._like(make())
 
     return create
 
 
 def _read(name: str, proxy: Remote) -> Any:
+    proxy._follow_fork()
     return proxy._wrap(proxy._access(partial(getattr, proxy._target, name)))
 
 

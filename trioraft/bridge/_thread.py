@@ -31,6 +31,7 @@ import trio
 from .._errors import BusyError, OutcomeUnknownError, TransportError, explain
 from .._fairness import yielding_gil
 from .._tasks import act_for, without_cancelled
+from ._green import check_not_patched
 
 _log = logging.getLogger("trioraft.bridge")
 
@@ -166,10 +167,13 @@ class Bridge:
     """A thread that runs a Trio loop. Any other thread may call its methods."""
 
     def __init__(self) -> None:
+        check_not_patched()
         self._messages: deque[Callable[[], object]] = deque()
         self._is_wakeup_pending = False
         self.is_over = False
         """Whether the loop has stopped accepting jobs."""
+        self.root: HostedContext | None = None
+        """The client or node that the other blocks in the loop use."""
         self._has_ended = False
         self._failure: BaseException | None = None
         self._jobs: set[Job] = set()
@@ -211,7 +215,23 @@ class Bridge:
             raise self._failure
         # NB: this is a daemon thread, so that a connection that was never closed does not keep the
         # process alive.
-        atexit.register(self.end, _EXIT_SECONDS)
+        atexit.register(self._end_at_exit)
+
+    def _end_at_exit(self) -> None:
+        # Daemon threads may still be in their blocks. Ending the loop exits those context managers,
+        # which would release their leases if the connection were still there.
+        if self.root is None:
+            self.end(_EXIT_SECONDS)
+        elif self.is_here:
+            self.run_later(partial(self._end_after, self.root))
+            self._thread.join(_EXIT_SECONDS)
+
+    async def _end_after(self, root: HostedContext) -> None:
+        root.abandon()
+        try:
+            await root.wait_end()
+        finally:
+            self._end()
 
     def check_open(self) -> None:
         """Reject a call after the bridge has closed, when it is certain that nothing was sent.
@@ -238,8 +258,9 @@ class Bridge:
         """
         if not self.is_here:
             raise RuntimeError(
-                f"this connection was opened in process {self._process}, before it forked: open"
-                " one in each process"
+                f"this object was opened in process {self._process}, before it forked: open it"
+                " again in each process. Only a blocking client and its replicated objects"
+                " reconnect"
             )
         if threading.get_ident() == self._thread.ident:
             raise RuntimeError(
@@ -306,7 +327,9 @@ class Bridge:
         if self.is_here:
             self.post(self._end)
             self._thread.join(timeout)
-        atexit.unregister(self.end)
+        else:
+            self.is_over = True
+        atexit.unregister(self._end_at_exit)
 
     def submit_end(self, reply: Reply) -> Job:
         """Like `end`, but without blocking: `reply` is called when the loop has exited."""
@@ -384,6 +407,10 @@ class Bridge:
 # --- context managers and iterators, driven from other threads ------------------------------------
 
 
+class WithdrawnError(Exception):
+    """Entering a `HostedContext` was given up, because the process is about to end."""
+
+
 class HostedContext:
     """An async context manager whose block runs outside the loop. A dedicated task enters and exits
     it, because Trio requires both to happen in the same task.
@@ -400,6 +427,7 @@ class HostedContext:
         self._manager, self._cancel = manager, cancel
         self._scope: Final = trio.CancelScope()
         self._has_begun, self._has_left, self._has_ended = (trio.Event() for _ in range(3))
+        self._is_entered = self._is_withdrawn = False
         self._value: Any = None
         self._raised: BaseException | None = None
         self._traceback: TracebackType | None = None
@@ -408,8 +436,12 @@ class HostedContext:
     async def enter(self, bridge: Bridge, caller: object) -> Any:
         """Enter the context manager for a task or thread, and return its value."""
         bridge.nursery.start_soon(self._run, caller)
+        bridge.root = bridge.root or self
         try:
             await self._has_begun.wait()
+            if self._is_withdrawn:
+                await self._has_ended.wait()
+                raise WithdrawnError
         except trio.Cancelled:
             self.abandon()
             with trio.CancelScope(shield=True):
@@ -417,7 +449,14 @@ class HostedContext:
             raise
         if self._has_ended.is_set():
             self._raise_error()
+        self._is_entered = True
         return self._value
+
+    def withdraw(self) -> None:
+        """Make `enter` raise `WithdrawnError`, unless it has returned and the block may run."""
+        if not self._is_entered:
+            self._is_withdrawn = True
+            self.abandon()
 
     def abandon(self) -> None:
         """Exit the context manager by cancellation, because the caller never entered the block."""

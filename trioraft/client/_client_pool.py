@@ -85,6 +85,7 @@ class ClientPool(ConnectionPool):
     def __init__(self, addresses: list[str], dial: Callable[[str], Any], **limits: Any) -> None:
         super().__init__(dial, **limits)
         self._seeds = addresses
+        self._clock = trio.lowlevel.current_clock()
         self._nodes: dict[NodeId, str] = {}
         self._ids: dict[str, NodeId] = {}
         """The nodes by their own addresses, as other nodes spell them."""
@@ -328,6 +329,13 @@ class ClientPool(ConnectionPool):
             if not isinstance(error, TransportError):
                 raise error
         raise _unreachable(errors)
+
+    async def inherit(self, parent: ClientPool) -> None:
+        """Start from what a pool knew before a fork, because its seeds may all be gone by now."""
+        await self._is_running.wait()
+        self.learn(parent._nodes)
+        left = parent.starting_until - parent._clock.current_time()
+        self.starting_until = trio.current_time() + left
 
     async def call_any(self, method: str, *arguments: Any, is_idempotent: bool = True) -> Any:
         """Call a method of the group directory on the best reachable node.

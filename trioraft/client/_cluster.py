@@ -175,9 +175,13 @@ class Cluster(DeprecatedClusterMembers, Transactor):
         calls_max: int,
         reach_timeout: float,
     ) -> None:
-        self._pool = ClientPool(
-            addresses, dial, patience=patience, calls_max=calls_max, reach_timeout=reach_timeout
-        )
+        limits: dict[str, Any] = {
+            "patience": patience,
+            "calls_max": calls_max,
+            "reach_timeout": reach_timeout,
+        }
+        self._make_twin: Callable[[], Cluster] = partial(Cluster, addresses, dial, **limits)
+        self._pool = ClientPool(addresses, dial, **limits)
         self._proxies = Proxies(self._pool)
         self._guard = LoopGuard()
         self._sharded = ShardedMaps(self.create_group, self.find_group, self.delete_group)
@@ -495,6 +499,23 @@ class Cluster(DeprecatedClusterMembers, Transactor):
 
     def _trioraft_has_opened(self, calls: Calls) -> bool:
         return self._proxies.has_opened(calls)
+
+    @asynccontextmanager
+    async def _reconnect(self) -> AsyncIterator[Cluster]:
+        """In a forked child, open a client like this one. It dials at its first call, and waits
+        for the cluster as after any lost connection.
+        """
+        cluster = self._make_twin()
+        async with beside(cluster._pool.run):
+            await cluster._pool.inherit(self._pool)
+            yield cluster
+            await cluster._end_sessions()
+
+    def _reopen(self, inherited: Replicated | ShardedMap[Any]) -> Any:
+        """Return this client's counterpart of an object from before a fork."""
+        if isinstance(inherited, ShardedMap):
+            return ShardedMap([*map(self._reopen, inherited.shards)])
+        return self._proxies.reopen(inherited)
 
     async def _end_sessions(self) -> None:
         await self._proxies.end_sessions()

@@ -136,6 +136,8 @@ class RemoteGroup:
         self.cache_entry: object = None
         """Keeps the proxy known to `Proxies` for as long as it is in use."""
         self.loop_guard: Final = LoopGuard()
+        self.kind: type[Replicated] = Replicated
+        """The class that was passed to `Proxies.open`."""
         self._pool, self._stub = pool, stub
         self._route: Route | None = None
         self._members: dict[NodeId, str] = {}
@@ -160,6 +162,17 @@ class RemoteGroup:
 
     def is_of(self, pool: ConnectionPool) -> bool:
         return self._pool is pool
+
+    @property
+    def target(self) -> GroupId | str:
+        """The group's id once that is final, and until then its name."""
+        return self.id if self._is_bound or self.name is None else self.name
+
+    def inherit(self, parent: RemoteGroup) -> None:
+        """Keep reads monotonic across a fork."""
+        self.name = self.name or parent.name
+        if self.key in (None, parent.key):
+            self.key, self._seen = parent.key, max(self._seen, parent._seen)
 
     @property
     def _label(self) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections import OrderedDict
-from typing import Any, Final, TypeVar, get_origin
+from typing import Any, Final, TypeVar, cast, get_origin
 from weakref import WeakValueDictionary
 
 import trio
@@ -67,13 +67,20 @@ class Proxies:
         if kind not in opened or opened[kind][1].is_deleted:
             stub = make_stub(kind)
             opened[kind] = stub, RemoteGroup(self._pool, target, stub)
-            opened[kind][1].cache_entry = opened
+            opened[kind][1].cache_entry, opened[kind][1].kind = opened, kind
             join_group(*opened[kind])
         proxy, group = opened[kind]
         if name is not None:
             group.name, self._found[name] = name, opened
         self._keep(target, opened)
         return proxy  # type: ignore[return-value]  # created as a `kind`
+
+    def reopen(self, inherited: Replicated) -> Replicated:
+        """Open the group of a proxy from before a fork. The new proxy has its own session."""
+        parent = cast(RemoteGroup, calls_of(inherited).group)
+        proxy = self.open(parent.target, parent.kind)
+        cast(RemoteGroup, calls_of(proxy).group).inherit(parent)
+        return proxy
 
     def has_opened(self, calls: Calls) -> bool:
         """Whether an object is a proxy from `open`."""
