@@ -12,7 +12,7 @@ import pytest
 
 import trioraft
 from tests.children import fork
-from trioraft.objects import Counter, Map, ShardedMap
+from trioraft.objects import Counter, Lock, Map, ShardedMap
 
 from .deployed import Site, open_site
 
@@ -59,11 +59,13 @@ def test_each_process_has_its_own_session(cluster: Any) -> None:
 def test_objects_keep_their_types_and_timeouts(cluster: Any) -> None:
     prices, hasty = cluster.open(4, Map[Decimal]), cluster.open(4, Map, timeout=1e-6)
     counter, sharded = cluster.open(5, Counter), ShardedMap([cluster.open(4, Map[Decimal])])
+    proxied = cluster._like(ShardedMap([prices._target]))  # as `open_sharded_map` returns it
     prices.put("a", Decimal(1))
 
     def work() -> None:
         assert cluster.atomically(trioraft.step(counter.add, 2)) == (2,)
         assert repr(prices.get("a")) == repr(sharded.get("a")) == "Decimal('1')"
+        assert proxied.get("a") == proxied.shards[0].get("a") == Decimal(1)
         with pytest.raises(TimeoutError):
             hasty.get("a")
 
@@ -98,6 +100,22 @@ def test_iterators_nodes_and_closed_clients_do_not_reconnect(site: Site, cluster
             store.get("a")
 
     in_child(work)
+
+
+def test_a_child_leaves_the_parents_handle_and_key_alone(site: Site, cluster: Any) -> None:
+    lock, block = cluster.open(1, Lock), cluster.open(4, Map).ephemeral("key", 1, ttl=600)
+    lease = lock.acquire("parent", ttl=600)
+
+    def work() -> None:
+        assert lock.acquire("child", ttl=600).release()
+        assert (lease.is_lost, lease.release()) == (True, False)
+        block.__exit__(None, None, None)
+        cluster.close()
+
+    with block:
+        in_child(work)
+        assert (site.store.get("key"), site.is_held("parent")) == (1, True)
+    assert lease.release()
 
 
 @pytest.mark.parametrize(("ending", "status"), [("sys.exit(7)", 7), ("terminate()", -15)])

@@ -86,6 +86,19 @@ def test_each_asyncio_task_finishes_its_cleanup(site: Site, parent: str) -> None
     assert not site.is_held("a")
 
 
+@pytest.mark.parametrize("owner", ["store", "store._like(ShardedMap([store._target]))"])
+def test_an_ephemeral_key_is_deleted_but_a_handle_is_not_released(site: Site, owner: str) -> None:
+    program = f"""
+    from trioraft.objects import ShardedMap
+    connect()
+    lock.acquire("a", ttl=600)
+    with {owner}.ephemeral("key", 1, ttl=600):
+        terminate()
+    """
+    assert site.run(program) == (KILLED, [])
+    assert (site.store.get("key"), site.is_held("a")) == (None, True)
+
+
 SWALLOWS = {
     "blocking": """
     connect()

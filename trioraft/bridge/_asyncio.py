@@ -246,12 +246,13 @@ class _LeaseBlock(_Block):
         gateway.leases.add(self._lease)
         try:
             value = await super().enter()
-        except BaseException as error:
-            if isinstance(error, WithdrawnError) and task is not None:
+        except WithdrawnError:
+            if task is not None:
                 _terminated.add(task)
             self._end()
-            if isinstance(error, WithdrawnError):
-                raise asyncio.CancelledError from None
+            raise asyncio.CancelledError from None
+        except BaseException:
+            self._end()
             raise
         self._lease.begin()
         return value
