@@ -20,7 +20,7 @@ from typing import Any, ClassVar, Final, NoReturn, Self, TypeVar, cast
 import attrs
 
 from .._deprecation import advice_of, deprecated_like, warn_deprecated
-from ..objects import ShardedMap, Watch
+from ..objects import Lease, ShardedMap, Watch
 from ..replicated import Method, Replicated
 from ._thread import Bridge, HostedIterator
 
@@ -85,7 +85,7 @@ class Remote:
 
     def _access(self, function: Callable[[], Any]) -> Any:
         """Run a property in the loop, or directly in the loop's own callbacks and after its end."""
-        if self._bridge.is_callable:
+        if self._bridge.is_callable and type(self._target) is not Lease:  # which is thread-safe
             return self._bridge.call(partial(_run, function))
         return function()
 
@@ -253,11 +253,14 @@ def _make_class(base: type[Remote], kind: type) -> type[Remote]:
             function = found.body.function if isinstance(found, Method) else found
             is_async = isinstance(found, Method) or inspect.iscoroutinefunction(found)
             is_built_in = (function.__module__ or "").startswith("trioraft.objects.")
-            returns_data = isinstance(found, Method) or (is_async and is_built_in)
+            is_data = is_async and is_built_in and name != "acquire"  # which returns a `Lease`
+            returns_data = isinstance(found, Method) or is_data
             if _is_context_factory(function):
                 forward = _context_forwarder(name)
             else:
                 forward = base._forwarder(name, is_async=is_async, returns_data=returns_data)
+            if function is Lease.release:
+                forward = _release_forwarder(forward)
             forward = deprecated_like(function, name, forward)
             members[name] = functools.wraps(function, updated=())(forward)
     for needed, names, fix in base._MISUSES:
@@ -273,6 +276,23 @@ def _is_context_factory(function: Callable[..., Any]) -> bool:
         inspect.isasyncgenfunction(wrapped)
         and function.__code__ is asynccontextmanager(wrapped).__code__
     )
+
+
+def _release_forwarder(forward: Callable[..., Any]) -> Callable[..., Any]:
+    """Adapt `Lease.release`, which runs in cleanup code. It must end the renewals even after a
+    timeout has expired, and does nothing on a closed connection or in a forked child.
+    """
+
+    def begin(self: Remote) -> bool:
+        self._bridge.post(self._target._give_up)
+        return self._bridge.is_here and not self._bridge.is_over
+
+    async def release(self: Remote) -> Any:
+        return begin(self) and await forward(self)
+
+    if inspect.iscoroutinefunction(forward):
+        return release
+    return lambda self: begin(self) and forward(self)
 
 
 def _context_forwarder(name: str) -> Callable[..., Any]:

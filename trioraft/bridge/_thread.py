@@ -31,6 +31,7 @@ import trio
 from .._errors import BusyError, OutcomeUnknownError, TransportError, explain
 from .._fairness import yielding_gil
 from .._tasks import act_for, without_cancelled
+from ..objects import Lease
 from ._green import check_not_patched
 
 _log = logging.getLogger("trioraft.bridge")
@@ -71,7 +72,16 @@ Reply = Callable[[Result], object]
 class Job:
     """A coroutine function that the loop runs on behalf of another thread."""
 
-    __slots__ = ("_bridge", "context", "function", "is_cancelled", "reply", "timeout", "worker")
+    __slots__ = (
+        "_bridge",
+        "context",
+        "function",
+        "is_cancelled",
+        "lease",
+        "reply",
+        "timeout",
+        "worker",
+    )
 
     def __init__(
         self, bridge: Bridge, function: Callable[[], Awaitable[Any]], reply: Reply, timeout: float
@@ -81,6 +91,8 @@ class Job:
         self.worker: Worker | None = None
         """The worker that is running this job, if any."""
         self.is_cancelled = False
+        self.lease: Lease | None = None
+        """The result, if it would be renewed forever after a cancelled caller has discarded it."""
 
     @property
     def cancellation_error(self) -> TimeoutError:
@@ -96,6 +108,8 @@ class Job:
         self.is_cancelled = True
         if self.worker is not None:
             self.worker.scope.cancel()
+        elif self.lease is not None:
+            self.lease._give_up()
 
 
 class Worker:
@@ -153,6 +167,10 @@ class Worker:
             del job.function  # free the arguments: an idle worker still references its last job
             if job.timeout != math.inf:
                 self.scope.deadline = math.inf
+        if type(result.value) is Lease:
+            job.lease = result.value
+            if job.is_cancelled:
+                job.lease._give_up()
         self._bridge.complete(job, result)
 
     async def _wait_for_job(self) -> Job | None:

@@ -366,6 +366,11 @@ class RemoteGroup:
         """See `RaftGroup.time`."""
         return time.time() + trio.current_time() - time.perf_counter() - self._ahead
 
+    def start_soon(self, task: Callable[[], Awaitable[None]]) -> bool:
+        """See `ObjectGroup.start_soon`."""
+        self._pool.start_soon(task)
+        return not self._pool.has_ended
+
     def log_failure(self, failure: CommandFailedError, error: Exception) -> None:
         """Do nothing: method bodies never run in a client."""
 
