@@ -332,6 +332,14 @@ async def locks(mode, lock, semaphore, election):
         assert {one.place, other.place} == {0, 1}
     async with election.lead("reports") as term:
         assert term.token > 0
+    lease = await lock.acquire("printer", owner="Ada")
+    assert (lease.place, lease.is_lost) == (0, False)
+    with pytest.raises(objects.LockTakenError):
+        await lock.acquire("printer", timeout=0)
+    assert await lock.revoke("printer") == {lease.token: "Ada"}
+    successor = await lock.acquire("printer", timeout=0)
+    assert (await lease.release(), lease.is_lost) == (False, True)
+    assert (await successor.release(), await successor.release()) == (True, False)
 
 
 async def queue(mode, mails):
@@ -345,6 +353,11 @@ async def queue(mode, mails):
     await mails.extend(job.key)
     assert not await mails.fail(job.key, "bounced")
     assert await mails.dead_letters() == [("a", "hello", "bounced")]
+    assert await mails.retry("a")
+    await mails.reject((await mails.take(timeout=0)).key, "malformed")
+    with pytest.raises(objects.QueueEmptyError):
+        await mails.take(timeout=0)
+    assert await mails.set_size(10) == 9
     assert await mails.retry("a")
     await mails.done((await mails.take()).key)
     assert await mails.remove(await mails.put("spam"))

@@ -204,7 +204,7 @@ async def acquire_slot(
 ) -> Lease:
     """Acquire a slot, and start its renewals."""
     request = _checked_request(places, name, ttl, owner, timeout)
-    group: Any = places._trioraft.check("acquire")
+    group = places._trioraft.check("acquire")
     return Lease(group.start_soon, request, *await request.acquire(timeout))
 
 

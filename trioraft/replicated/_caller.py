@@ -65,6 +65,11 @@ class ObjectGroup(Protocol):
 
     def begin_session(self) -> Session: ...
 
+    def start_soon(self, task: Callable[[], Awaitable[None]]) -> bool:
+        """Run a task, which must not raise, until the client closes or the replica stops. Return
+        False if that has happened already.
+        """
+
     async def locate(self, *, is_fresh: bool) -> None:
         """Learn the group's `id`. If `is_fresh`, ask a node even if the group is known."""
 
