@@ -26,8 +26,8 @@ class ApplyContext(NamedTuple):
     `time.time()`, for example for expiry: it is identical on every replica and on replay, and it
     never decreases.
 
-    It is only as accurate as the leader's clock. If that clock jumps ahead, so does this time, on
-    all replicas. It does not jump back afterwards, but runs 10% slow until it is correct again.
+    It follows the median of the voters' clocks. If a majority of them jumps ahead, so does this
+    time. It does not jump back afterwards, but runs 10% slow until it is correct again.
     """
 
 

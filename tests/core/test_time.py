@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import random
 
+import pytest
+
 from tests.core.harness import TIMING, make_leader, voters_of
 from trioraft._types import EntryId, Member
 from trioraft.core import (
+    Attach,
     Campaign,
     Durable,
     Entry,
@@ -19,6 +22,7 @@ from trioraft.core import (
     Propose,
     Raft,
     Role,
+    TimeoutNow,
     WallClock,
 )
 
@@ -91,3 +95,48 @@ def test_last_time_follows_received_entries_and_snapshots() -> None:
     at = EntryId(6, 50)
     raft.step(InstallSnapshot(source, raft.me, 6, at, raft.configuration, 2 * DAY), 20)
     assert raft.last_time == 2 * DAY
+
+
+@pytest.mark.parametrize(
+    "voters, own, peers, median",
+    [
+        (1, 60, {2: 0, 3: 0}, 60),
+        (3, 60, {2: 0, 3: 1}, 1),
+        (3, -60, {2: 0, 3: 1}, 0),
+        (3, 0, {2: 60, 3: 61}, 60),
+        (3, 60, {2: 1}, 1),
+        (3, 1, {2: -60}, 1),
+        (2, -60, {2: 1}, 1),
+        (4, 60, {2: 60, 3: 1, 4: 0}, 1),
+        (5, 60, {2: 60, 3: 1}, 1),  # two are a majority of the samples, but not of the voters
+        (5, 60, {2: 60}, None),
+        (3, 60, {7: 60}, None),
+        (3, 60, {2: 0, 3: None}, 60),
+        (3, 60, {2: 0, 3: 0, 7: None}, 0),
+    ],
+)
+def test_the_median_of_the_voters_clocks(voters, own, peers, median) -> None:
+    assert WallClock(own, peers).median(1, range(1, voters + 1), near=0) == median
+
+
+def test_a_leader_without_a_majority_of_clocks_only_continues_the_time() -> None:
+    raft, _ = make_leader(now=10)
+    raft.clock.offset, raft.clock.peers = DAY, {}
+    raft.step(Propose(None, b"x"), 300)
+    raft.clock.peers[2] = DAY
+    raft.step(Propose(None, b"x"), 500)
+    assert times_of(raft)[-2:] == [300, DAY + 500]
+
+
+@pytest.mark.parametrize("is_transfer", [False, True])
+def test_no_campaign_starts_before_a_majority_of_clocks_is_known(is_transfer) -> None:
+    raft, _ = make_leader(now=10)
+    leader = raft.other_members()[0]
+    raft.step(Attach(leader, raft.me, 9), 20)
+    event = TimeoutNow(leader, raft.me, 9) if is_transfer else Campaign()
+    raft.clock.peers = {}
+    raft.step(event, 30)
+    assert raft.role is Role.FOLLOWER
+    raft.clock.peers[2] = 0
+    raft.step(event, 40)
+    assert raft.role is not Role.FOLLOWER

@@ -174,6 +174,7 @@ pulses = st.builds(
     st.integers(-1, NUMBER_MAX),
     numbers,
     st.lists(lines, max_size=6).map(tuple),
+    clock=st.none() | numbers,
 )
 
 pieces = st.builds(

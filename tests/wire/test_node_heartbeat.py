@@ -154,3 +154,10 @@ def test_corrupt_bodies_give_a_heartbeat_or_a_wire_error(pulse: Pulse, data: st.
     except WireError:
         return
     assert found.sequence >= 1
+
+
+@pytest.mark.parametrize("rest", [[0], [0, -1], [0, None], [0, 1.5], [False, 5], [0, 5, 0, 5]])
+def test_an_invalid_clock_is_rejected(rest) -> None:
+    assert decode_pulse(body_of([*HEAD, 0, 5])).clock == 5
+    with pytest.raises(WireError):
+        decode_pulse(body_of([*HEAD, *rest]))

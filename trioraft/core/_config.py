@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
 import attrs
 
 from .._errors import ConfigError, truth, whole
-from .._types import Millis
+from .._types import Millis, NodeId
 
 ENTRY_BYTES_LIMIT: Final = 64 << 20
 """The upper bound of `GroupConfig.entry_bytes_max`."""
@@ -39,12 +40,40 @@ class Timing:
 
 @attrs.define(eq=False)
 class WallClock:
-    """The node's wall clock, used to timestamp entries. The node updates this object when the
-    system clock is adjusted; the core only reads it.
+    """The wall clocks that a node knows, used to timestamp entries. The node updates this object;
+    the core only reads it.
     """
 
     offset: Millis = 0
-    """Unix time in milliseconds, minus `now`."""
+    """The node's own Unix time in milliseconds, minus `now`."""
+    peers: dict[NodeId, Millis | None] | None = None
+    """The same for each peer that has been heard, or None for one that sends no clock. Without this
+    dict, only the node's own clock counts.
+    """
+
+    def median(self, me: NodeId, voters: Collection[NodeId], near: Millis) -> Millis | None:
+        """Return the median of the voters' offsets, or None unless a majority of them is known.
+
+        Several offsets can be the median if some are unknown, or their number is even. Then the one
+        nearest to `near` is taken. If a voter sends no clock, the result is the node's own.
+        """
+        if (peers := self.peers) is None:
+            return self.offset
+        known = []
+        for node_id in voters:
+            if node_id == me:
+                known.append(self.offset)
+            elif (offset := peers.get(node_id)) is not None:
+                known.append(offset)
+            elif node_id in peers:
+                return self.offset
+        majority = len(voters) // 2 + 1
+        if len(known) < majority:
+            return None
+        known.sort()
+        if known[-majority] == known[majority - 1]:
+            return known[-majority]
+        return min(known[-majority:majority], key=lambda offset: abs(offset - near))
 
 
 @attrs.frozen(kw_only=True)

@@ -54,7 +54,7 @@ class Entry:
     kind: EntryKind
     payload: bytes
     time: Millis = attrs.field(default=0, eq=False, repr=False)
-    """When the leader appended the entry, in Unix milliseconds on the leader's clock. Never less
+    """When the leader appended the entry, in Unix milliseconds by the voters' clocks. Never less
     than the previous entry's time.
     """
     record: bytes = attrs.field(default=b"", eq=False, repr=False)

@@ -567,6 +567,20 @@ class Replica:
         """Return until when a node counts as live, based on its node heartbeats."""
         return self.liveness.get(node_id, LONG_AGO)
 
+    def median_clock(self, near: Millis = 0) -> Millis | None:
+        """Return `WallClock.median` for the current voters."""
+        return self.clock.median(self.me.node_id, self.configuration.voter_ids(), near)
+
+    def next_time(self, now: Millis) -> Millis:
+        """Return the timestamp that this replica would give an entry, as the leader. A replica that
+        knows too few clocks to become the leader estimates it by its own.
+        """
+        state, last = self.state, self.log.outline.time
+        if type(state) is Leader:
+            return max(now + state.next_offset(self, now), last)
+        median = self.median_clock(last - now)
+        return max(now + (self.clock.offset if median is None else median), last)
+
     def is_known_down(self, node_id: NodeId, now: Millis) -> bool:
         """Whether a node is known to be down. A node with unknown liveness is not."""
         return now >= self.liveness.get(node_id, NEVER)

@@ -399,7 +399,7 @@ def check_leader(replica: Replica, state: Leader, now: Millis) -> bool:
     The leader steps down if it has lost its quorum (dissertation 6.2) or its disk has stalled.
     Otherwise it retransmits overdue requests. Until `Leader.due`, `Raft.step` checks only the disk.
     """
-    state.follow_clock(replica.clock.offset, now)
+    state.follow_clock(replica, now)
     if now >= replica.liveness.get(replica.me.node_id, NEVER):  # `is_own_disk_moving`, inlined
         # The other voters would try to elect a new leader, but this one would keep reattaching them
         # without ever being able to make progress.

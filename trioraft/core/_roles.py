@@ -283,17 +283,20 @@ class Leader:
         else:
             self.machine_due = NEVER
 
-    def follow_clock(self, offset: Millis, now: Millis) -> None:
-        """Derive entry timestamps from the node's wall clock (`WallClock.offset`).
+    def follow_clock(self, replica: Replica, now: Millis) -> None:
+        """Derive entry timestamps from the median of the voters' wall clocks.
 
-        If the log's time is ahead of the clock, it runs 10% slow until the clock catches up.
-        Stopping it instead would keep anything from expiring meanwhile.
+        If the log's time is ahead of it, it runs 10% slow until the clocks catch up. Stopping it
+        instead would keep anything from expiring meanwhile. A step forward is never undone, so
+        without a median the log's time follows only the monotonic clock.
         """
-        self.time_offset, self.time_set_at = self.next_offset(offset, now), now
+        self.time_offset, self.time_set_at = self.next_offset(replica, now), now
 
-    def next_offset(self, offset: Millis, now: Millis) -> Millis:
+    def next_offset(self, replica: Replica, now: Millis) -> Millis:
         """Return the `time_offset` that `follow_clock` would set."""
-        return max(offset, self.time_offset - (now - self.time_set_at) // 10)
+        if (median := replica.median_clock(self.time_offset)) is None:
+            return self.time_offset
+        return max(median, self.time_offset - (now - self.time_set_at) // 10)
 
     def recheck_quorum(self) -> None:
         """Force a quorum check before the next event, because the quorum may now expire sooner."""
@@ -358,7 +361,7 @@ def become_leader(replica: Replica, heard: Container[NodeId], now: Millis) -> Le
         time_offset=log.outline.time - now,
         time_set_at=now,
     )
-    state.follow_clock(replica.clock.offset, now)
+    state.follow_clock(replica, now)
     replica.led_term = replica.term
     for member in others:
         replica.send(Attach(replica.me, member, replica.term))

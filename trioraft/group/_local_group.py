@@ -178,8 +178,7 @@ class LocalGroup:
 
     def time(self) -> float:
         """Return the `ApplyContext.time` that this node would assign to a command now."""
-        host = self._driver.host
-        return (host.now() + host.wall_clock.offset) / 1000
+        return self._driver.core.next_time(self._driver.host.now()) / 1000
 
     def log_failure(self, failure: CommandFailedError, error: Exception) -> None:
         """Log the traceback of a failed command. Thread-safe.

@@ -186,8 +186,8 @@ class PendingWatch:
         return self._unchanged(part) >= STUCK_SECONDS
 
     def _age(self, time: float) -> float:
-        host = self._driver.host
-        return max(0.0, round((host.now() + host.wall_clock.offset) / 1000 - time, 3))
+        now = self._driver.core.next_time(self._driver.host.now())
+        return max(0.0, round(now / 1000 - time, 3))
 
     @property
     def may_get_stuck(self) -> bool:

@@ -1,4 +1,4 @@
-"""The monotonic clock of a node."""
+"""The monotonic clock of a node, and the offsets from it to the wall clocks of all nodes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final
 import trio
 
 from .._platform import SUSPENSION_CLOCK
-from .._types import Millis
+from .._types import Millis, NodeId
 from ..core import (
     WallClock,
 )
@@ -18,6 +18,9 @@ from ..core import (
 # The initial offset is the minimum of this many samples, since the process may be preempted between
 # the two readings.
 _TRIES = 3
+
+CLOCK_LEVEL: Final = 5
+"""The feature level from which a node accepts a clock in a node heartbeat."""
 
 _JUMP_MIN: Final = 0.1
 """The smallest change of the wall clock that is reported, in seconds."""
@@ -39,7 +42,7 @@ class NodeClock:
     """
 
     def __init__(self, on_jump: Callable[[], None] = lambda: None) -> None:
-        """`on_jump` is called when the wall clock has moved ahead of Trio's clock."""
+        """`on_jump` is called when the log's time may have moved ahead of Trio's clock."""
         self._on_jump, self._ahead = on_jump, math.inf
         self.current_time: Final = trio.lowlevel.current_clock().current_time
         """Equivalent to `trio.current_time`, but faster."""
@@ -47,7 +50,12 @@ class NodeClock:
         self._offset = min(_offset_at_least() for _ in range(_TRIES))
         self._slept = 0.0
         self._began = time.perf_counter()
-        self.wall: Final = WallClock()
+        self.peers: Final[dict[NodeId, Millis | None]] = {}
+        """See `WallClock.peers`. The offset of a peer that is down stays, because it still decides
+        between two clocks that disagree.
+        """
+        self._advanced = 0.0
+        self.wall: Final = WallClock(peers=self.peers)
         """The offset to the wall clock, as of the last `follow_wall_clock`."""
         self.follow_wall_clock()
 
@@ -65,12 +73,30 @@ class NodeClock:
         """Pick up changes of the wall clock. Called once per heartbeat interval."""
         # NB: compare two system clocks rather than the wall clock and `now`, so that entry
         # timestamps follow a mock clock.
-        ahead = time.time() - time.perf_counter()
+        ahead = time.time() + self._advanced - time.perf_counter()
         self.wall.offset = int((ahead + self._began - self._slept) * 1000)
         if ahead > self._ahead + _JUMP_MIN:
             self._ahead = ahead
             self._on_jump()
         self._ahead = min(self._ahead, ahead)
+
+    def advance(self, seconds: float) -> None:
+        """Set this node's wall clock ahead of the system's, for tests."""
+        self._advanced += seconds
+        self.follow_wall_clock()
+
+    def sample(self, peer: NodeId, clock: Millis | None, after: Millis, before: Millis) -> None:
+        """Record a peer's wall clock, which it has read between two moments of this clock."""
+        known, offset = self.peers.get(peer), None
+        if clock is not None:
+            # Prefer an offset that explains the reading, so that delays add no jitter. Otherwise
+            # take the lowest, because a step forward is never undone.
+            possible = range(clock - before, clock - after + 1)
+            fitting = (e for e in (self.wall.offset, known) if e is not None and e in possible)
+            offset = next(fitting, possible.start)
+        is_new, self.peers[peer] = peer not in self.peers, offset
+        if is_new or abs((offset or 0) - (known or 0)) > 1000 * _JUMP_MIN:
+            self._on_jump()
 
     def trio_time(self, moment: Millis) -> float:
         """Convert `moment` to Trio's clock, assuming that the host is not suspended until then."""

@@ -116,6 +116,7 @@ class NodeRuntime:
         self._watch = LoopWatch(self._timing.election_timeout, given.announcer)
         self._peers = Peers(
             given,
+            self._clock,
             loop_stall=self._watch.stall,
             wake=self._wake_group,
             ring=self._alarm.ring,

@@ -5,6 +5,7 @@ Two nodes exchange one heartbeat (`Pulse`) per interval for all groups that they
 - Each heartbeat has a sequence number and echoes the last one received. A peer is *live* for one
   election timeout after **this node sent** the heartbeat that the peer last echoed. So a heartbeat
   that sat in a buffer proves nothing, and a peer that cannot hear this node is not live.
+- A heartbeat that makes a peer live is also a sample of its wall clock (`NodeClock.sample`).
 - A peer is also not live if its log has failed, or a sync has been pending for an election timeout.
 - Groups piggyback records, called *lines*, on the heartbeat: attach, detach, refused and committed.
   An *attached* follower relies on node liveness instead of per-group heartbeats.
@@ -35,6 +36,7 @@ from .._types import NEVER, GroupId, GroupKey, Member, Millis, NodeId
 from ..core import Attach, AttachRefused, Committed, Detach, PeerDown, PeerUp, Timing
 from ..observe import Observable, PeerLiveness, SettingDiffers, SlowRoundTrip
 from ..wire import PULSE_LINES_MAX, Pulse, PulseKind, PulseLine, Settings
+from ._clock import CLOCK_LEVEL, NodeClock
 from ._config import NodeContext
 
 REFUSALS_MAX = 1 << 16
@@ -331,6 +333,7 @@ class Peers:
     def __init__(
         self,
         given: NodeContext,
+        clock: NodeClock,
         *,
         loop_stall: Callable[[Millis], Millis],
         wake: Callable[[GroupId, PeerUp | PeerDown], None],
@@ -346,7 +349,7 @@ class Peers:
         """
         node_id = given.node_id
         self._node_id, self._incarnation = node_id, given.record.incarnation
-        self._timing = given.config.timing()
+        self._timing, self._clock = given.config.timing(), clock
         self._settings = given.settings()
         self.interval: Millis = self._timing.heartbeat_interval
         """The heartbeat interval in use. It is the shortest of all nodes, to satisfy the node with
@@ -388,6 +391,7 @@ class Peers:
         peer = self._peers[node_id]
         peer.link.forget_peer()
         peer.known = 0
+        self._clock.peers.pop(node_id, None)
         self.liveness[node_id] = 0
         self._update_liveness(node_id, now)
 
@@ -428,8 +432,10 @@ class Peers:
         if peer is None or settings == peer.settings:
             return  # a returning forgotten node is not a peer yet
         known = set(self._differences(node_id, peer.settings))
-        peer.settings = settings
+        before, peer.settings = peer.settings, settings
         self._combine_settings()
+        if settings.feature_level < CLOCK_LEVEL <= before.feature_level:
+            self.beat(self._clock.now())  # a rolled-back node would reject the unsent heartbeat
         for difference in self._differences(node_id, settings):
             if difference not in known:
                 self._announcer.announce_rarely(difference)
@@ -504,9 +510,10 @@ class Peers:
         self._update_liveness(self._node_id, now)
         for node_id, peer in self._peers.items():
             self._update_liveness(node_id, now)
-            self._transport.send_heartbeat_batch(
-                node_id, peer.link.next_pulse(now, sync_age, self._loop_stall(now))
-            )
+            pulse = peer.link.next_pulse(now, sync_age, self._loop_stall(now))
+            if peer.settings.feature_level >= CLOCK_LEVEL:
+                pulse.clock = max(0, now + self._clock.wall.offset)
+            self._transport.send_heartbeat_batch(node_id, pulse)
             self._counters.pulses_out += 1
 
     def receive(self, node_id: NodeId, pulse: Pulse, now: Millis) -> list[PulseLine]:
@@ -518,7 +525,11 @@ class Peers:
         # NB: also check before `liveness` is updated. A core may already have seen the old value
         # expire, and must then be told that the peer is back.
         self._update_liveness(node_id, now)
+        answered_at = peer.link.answered_at
         lines = peer.link.receive(pulse, now)
+        # Only a new and recent echo bounds how long this heartbeat was in transit.
+        if peer.link.answered_at > max(answered_at, now - self._timing.election_timeout):
+            self._clock.sample(node_id, pulse.clock, peer.link.answered_at, now)
         self.liveness[node_id] = peer.link.live_until
         self._update_liveness(node_id, now)
         if not (

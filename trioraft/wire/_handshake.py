@@ -405,6 +405,8 @@ class Pulse:
     lines: tuple[PulseLine, ...] = ()
     loop_stall: int = 0
     """The length in milliseconds of a recent stall of the sender's event loop, or 0."""
+    clock: int | None = None
+    """The sender's Unix time in milliseconds. Nodes below feature level 5 reject it."""
 
 
 _HEAD: Final = 7  # fields before the lines
@@ -413,8 +415,9 @@ _LONG: Final = 10
 # Added to the kind of a short line. NB: the sum is a plain int, which encodes faster than an enum.
 _IS_SHORT: Final = 0
 _IS_LONG: Final = 8  # added to the kind of a long line
+_CLOCK: Final = 0  # in the place of the first line's kind: the sender's clock follows
 # A CBOR integer takes up to nine bytes.
-_BODY_BYTES_MAX: Final = 16 + 9 * (_HEAD + _LONG * PULSE_LINES_MAX)
+_BODY_BYTES_MAX: Final = 16 + 9 * (_HEAD + _LONG * PULSE_LINES_MAX + 2)
 _KINDS: Final = {int(kind): kind for kind in PulseKind}
 
 
@@ -437,6 +440,8 @@ def encode_pulse(pulse: Pulse) -> bytes:
         pulse.base,
         pulse.loop_stall,
     ]
+    if pulse.clock is not None:
+        fields += (_CLOCK, pulse.clock)
     for line in pulse.lines:
         group_id, incarnation = line.group
         if incarnation == 1 and line.source_replica == NOTHING and line.target_replica == NOTHING:
@@ -471,6 +476,9 @@ def decode_pulse(body: bytes) -> Pulse:
     if type(fields) is not list or len(fields) < _HEAD:
         raise WireError(f"a node heartbeat must be an array of at least {_HEAD} elements")
     incarnation, sequence, heard_incarnation, heard, sync_age, base, loop_stall = fields[:_HEAD]
+    lines, clock = fields[_HEAD:], None
+    if len(lines) >= 2 and type(lines[0]) is int and lines[0] == _CLOCK:
+        lines, clock = lines[2:], checked_number(lines[1], "clock")
     return Pulse(
         checked_number(incarnation, "incarnation"),
         checked_number(sequence, "sequence", 1),
@@ -478,8 +486,9 @@ def decode_pulse(body: bytes) -> Pulse:
         checked_number(heard, "heard"),
         checked_number(sync_age, "sync age", -1),
         checked_number(base, "base"),
-        _decode_lines(fields[_HEAD:]),
+        _decode_lines(lines),
         checked_number(loop_stall, "loop stall"),
+        clock,
     )
 
 

@@ -34,6 +34,7 @@ from .._certificates import warning_period
 from .._parts import NodeParts
 from .._peers import PeerStatus
 from ..repair._problems import find_rebuilt, find_repairs
+from ._clock_problems import find_wrong_clocks
 from ._cluster_problems import (
     TOO_FEW_REPLICAS,
     Problem,
@@ -658,7 +659,8 @@ def _dotted(version: int) -> str | None:
 
 
 def _differences(parts: NodeParts) -> Iterator[Report]:
-    """Warn about differing settings, and Python or SQLite versions."""
+    """Warn about differing clocks and settings, and Python or SQLite versions."""
+    yield from _worded(find_wrong_clocks(parts))
     for difference in parts.peers.differences():
         yield _problem("settings", "Nodes have different settings", str(difference))
     rows = {each: _software(parts, each) for each in (parts.node_id, *parts.peers)}

@@ -60,7 +60,7 @@ class Couriers:
             )
 
     def wake_all(self) -> None:
-        """Make all couriers check their timers, because the wall clock has jumped."""
+        """Make all couriers check their timers, because a wall clock has jumped."""
         for wakeup in self._wakeups.values():
             wakeup.set()
 

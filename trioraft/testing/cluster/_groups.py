@@ -9,10 +9,8 @@ from ..._errors import ConfigError, repr_of
 from ..._types import PLACED_IDS, GroupId, NodeId
 from ...client import PlacedGroup, check_name
 from ...group import RaftGroup
-from ...replicated import Call, Replicated, calls_of
-from ...replicated.exchange import USER, Channel, Exchange, is_queue, resolve
-from ...replicated.exchange._deferred import name_of
-from ...wire import decode_value
+from ...replicated import Replicated
+from .._pending import pending_work
 from ._history import History
 from ._host import Host
 
@@ -120,36 +118,8 @@ class Groups:
         if group is None or group.leader is None:
             yield "a leader"
             return
-        machine: Any = group.machine
-        if (exchange := calls_of(machine).exchange) is None:
-            return
-        for key in exchange.channels.busy():
-            channel = exchange.channels.channel(key)
-            if channel is not None and not self._awaits_room(group_id, exchange, key, channel):
-                yield f"message {channel.confirmed[0] + 1} to group {channel.target!r}"
-        history, last = self._histories[group_id], self.last_applied(group_id)
-        entry = history.applied.get(last) or history.exchanged[last]
-        now = max(entry.context.time, self._nodes[group.leader].wall_time())
-        id, timer = next(exchange.timers.earliest(), ("", None))
-        if timer is not None and timer.due <= now:
-            name = name_of(timer.call)
-            if exchange.overload(Call(name, 1, {}), 2, of_timers=False) is None:
-                yield f"timer {id.split()[-1].lstrip('0')}, {name}()"
-        if (lock := exchange.transactions.locked()) is not None:
-            yield f"the transaction of entry {lock.first}, which waits for group {lock.awaited}"
-        elif (first := exchange.line.first()) is not None:
-            yield f"the call of entry {first[0]}"
+        yield from pending_work(group, self._replica_of)
 
-    def _awaits_room(self, source: GroupId, exchange: Exchange, key: str, channel: Channel) -> bool:
-        """Whether the first unconfirmed message of a channel waits for a full `Queue`."""
-        ids = [id for id in self.hosts if channel.target in (id, self.names.get(id))]
-        replicas = self.up_to_date(ids[0]) if ids and channel.kind == USER else []
-        queue: Any = replicas[0].machine if replicas else None
-        if queue is None or not is_queue(queue):
-            return False
-        theirs = calls_of(queue).exchange or Exchange(queue)
-        if theirs.channels.accepted(source, channel.birth, key) != channel.confirmed:
-            return False
-        _, deferred, handler = decode_value(next(exchange.channels.pending(key)).payload)
-        call = resolve(queue, deferred)
-        return isinstance(call, Call) and theirs.awaits_room(call, handler)
+    def _replica_of(self, target: GroupId | str) -> RaftGroup | None:
+        ids = [id for id in self.hosts if target in (id, self.names.get(id))]
+        return next(iter(self.up_to_date(ids[0])), None) if ids else None

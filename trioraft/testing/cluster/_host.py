@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Literal
@@ -103,8 +102,3 @@ class Host:
             return None if self.manager is None else self.manager.get_group(group_id)
         except GroupNotFoundError:
             return None
-
-    def wall_time(self) -> float:
-        """Return the time of day on this node, in seconds."""
-        skew = 0.0 if self.task is None else self.task.context.get(wall_clock_skew, 0.0)
-        return time.time() - wall_clock_skew.get() + skew
