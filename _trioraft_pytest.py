@@ -1,4 +1,4 @@
-"""The pytest plugin of trioraft: the `raft_cluster` fixture and the ``--record`` option.
+"""The pytest plugin of trioraft: the fixtures `raft_cluster` and `raft_server`, and ``--record``.
 
 pytest loads this module in every run in an environment that has trioraft installed. It lives
 outside the package and imports trioraft only on use, so other test suites do not pay for it.
@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import inspect
 import os
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
     from contextlib import AbstractAsyncContextManager
 
-    from trioraft.testing import RaftCluster
+    from trioraft import Replicated
+    from trioraft.testing import RaftCluster, RaftServer
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -101,3 +103,22 @@ def raft_cluster() -> Callable[..., AbstractAsyncContextManager[RaftCluster[Any]
     from trioraft import testing
 
     return testing.raft_cluster
+
+
+@pytest.fixture
+def raft_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., RaftServer]]:
+    """Provide a function that starts a `trioraft.testing.RaftServer` for the given classes.
+
+    Until the test ends, ``connect()`` without addresses reaches that cluster.
+    """
+    from trioraft.testing._server import CLUSTER_ID, open_server
+
+    def start(*classes: type[Replicated]) -> RaftServer:
+        server = servers.enter_context(open_server(classes))
+        monkeypatch.setenv("TRIORAFT_NODE", ",".join(server.addresses))
+        monkeypatch.setenv("TRIORAFT_CLUSTER", CLUSTER_ID)
+        monkeypatch.delenv("TRIORAFT_CERTIFICATES", raising=False)
+        return server
+
+    with ExitStack() as servers:
+        yield start

@@ -45,7 +45,7 @@ LAYERS: dict[str, set[str]] = {
     "web": BELOW_NODES | {"manager"},
     "serve": BELOW_NODES | {"manager", "web"},
     "bridge": BELOW_NODES | {"manager", "web", "serve"},
-    "testing": BELOW_NODES | {"manager"},
+    "testing": BELOW_NODES | {"manager", "serve", "bridge"},
     "cli": BELOW_NODES | {"manager", "web", "serve", "testing"},
 }
 

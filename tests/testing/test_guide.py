@@ -19,7 +19,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "testing.md"
 @pytest.mark.processes
 def test_the_tests_of_the_guide_pass(tmp_path: Path) -> None:
     blocks = re.findall(r"```python\n# (\w+\.py)\n(.*?)```", PAGE.read_text(), re.DOTALL)
-    assert len(blocks) == 7
+    assert len(blocks) == 8
     for name, text in blocks:
         (tmp_path / name).write_text(text)
     (tmp_path / "pytest.ini").write_text("[pytest]\npythonpath = .\n")
@@ -32,5 +32,5 @@ def test_the_tests_of_the_guide_pass(tmp_path: Path) -> None:
         text=True,
     )
     assert run.returncode == 0, run.stdout + run.stderr
-    assert "8 passed" in run.stdout
+    assert "10 passed" in run.stdout
     assert "aria-label='timeline'" in (tmp_path / "run.html").read_text()

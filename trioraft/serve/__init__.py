@@ -25,7 +25,7 @@ if bool(_typing.TYPE_CHECKING):
     from ._config import NodeConfig as NodeConfig, load_config as load_config, resolve as resolve
     from ._keys import TOP_KEYS as TOP_KEYS
     from ._node import check_files as check_files, open_node as open_node
-    from ._objects import import_objects as import_objects
+    from ._objects import BUILTINS as BUILTINS, import_objects as import_objects
     from ._process import run_node as run_node
     from ._settings import Setting as Setting
     from ._sources import Override as Override, nearest_key as nearest_key
@@ -38,7 +38,7 @@ _lazy.export(
         "._config": "NodeConfig load_config resolve",
         "._keys": "TOP_KEYS",
         "._node": "check_files open_node",
-        "._objects": "import_objects",
+        "._objects": "BUILTINS import_objects",
         "._process": "run_node",
         "._settings": "Setting",
         "._sources": "Override nearest_key",

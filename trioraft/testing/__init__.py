@@ -4,6 +4,7 @@ For applications (see ``docs/testing.md``):
 
 - `raft_cluster` runs an in-process cluster in virtual time, injects faults, and checks the results
   of all calls. It is also a pytest fixture. `simulate` repeats such a run for many seeds.
+- The pytest fixture ``raft_server`` starts a `RaftServer` for asyncio and blocking applications.
 - `check` finds nondeterminism in a `Replicated` class, without a cluster.
 - `LocalObject` calls the method bodies of an object directly, for unit tests.
 - `find_violation` checks any history of calls for linearizability.
@@ -29,6 +30,7 @@ if _typing.TYPE_CHECKING:
         find_violation as find_violation,
     )
     from ._local import LocalObject as LocalObject
+    from ._server import RaftServer as RaftServer
     from ._violation import PropertyViolation as PropertyViolation
     from .cluster import (
         FaultKind as FaultKind,
@@ -68,6 +70,7 @@ _lazy.export(
         "._determinism": "check",
         "._histories": "UNKNOWN Model TimedCall find_violation",
         "._local": "LocalObject",
+        "._server": "RaftServer",
         "._violation": "PropertyViolation",
         ".cluster": "FaultKind Incident RaftCluster SimulationReport raft_cluster simulate",
         ".sim._checkers": "Checker Who World",

@@ -12,6 +12,7 @@ from _trioraft_pytest import (
     pytest_pyfunc_call,
     pytest_runtest_setup,
     raft_cluster,
+    raft_server,
 )
 
 __all__ = [
@@ -21,4 +22,5 @@ __all__ = [
     "pytest_pyfunc_call",
     "pytest_runtest_setup",
     "raft_cluster",
+    "raft_server",
 ]
