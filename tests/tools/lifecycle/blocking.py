@@ -15,10 +15,12 @@ class AsyncProxy:
 
     def __getattr__(self, name: str) -> Any:
         method = getattr(self._proxy, name)
+        if not callable(method):
+            return method
 
         async def call(*args: Any, **kwargs: Any) -> Any:
             result = method(*args, **kwargs)
-            return AsyncProxy(result) if name == "open_sharded_map" else result
+            return AsyncProxy(result) if name in {"open_sharded_map", "acquire"} else result
 
         @asynccontextmanager
         async def enter(*args: Any, **kwargs: Any) -> Any:

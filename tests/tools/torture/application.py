@@ -23,6 +23,7 @@ from tests.tools.models.world import require
 
 from .bank import Bank
 from .clients import Backup, Client, now, run_asyncio, run_blocking, run_trio
+from .counts import Counts
 from .database import Database
 from .faults import Faults
 from .locks import Locks
@@ -42,7 +43,9 @@ SETTLE_SECONDS: Final = 180
 EXPECTED: Final = (
     "transactions that succeeded",
     "map writes by transaction",
+    "increments",
     "lock grants",
+    "lock grants by acquire",
     "lock leases renewed",
     *(f"jobs finished that came by {route.value}" for route in Route),
     "database results",
@@ -71,7 +74,14 @@ class Application:
     def __init__(self, seconds: float, seed: int, folder: Path, *, has_faults: bool = True) -> None:
         self._seconds, self._folder, self._rng = seconds, folder, random.Random(seed)
         self._has_faults, self._bank = has_faults, Bank()
-        self._workloads: list[Workload] = [self._bank, Maps(), Locks(), Queues(), Database()]
+        self._workloads: list[Workload] = [
+            self._bank,
+            Maps(),
+            Counts(),
+            Locks(),
+            Queues(),
+            Database(),
+        ]
         self._groups = {name: kind for w in self._workloads for name, kind in w.groups.items()}
         self._classes = {get_origin(kind) or kind for kind in self._groups.values()}
         self._backups: dict[Path, Backup] = {}

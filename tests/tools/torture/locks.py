@@ -38,6 +38,7 @@ class Hold:
     """Whether the resource had seen a higher token."""
     was_intact: bool = False
     """Whether the block ended without an error, which means that its lease had lasted."""
+    is_handle: bool = False
 
 
 class Resource:
@@ -60,18 +61,31 @@ class Locks:
     async def _contend(self, client: Client, rng: random.Random) -> None:
         seconds = rng.choice((0.0, 0.1, 0.3) * 5 + (2 * TTL,))
         with suppress(AcquireTimeoutError, LeaseLostError, OutcomeUnknownError, *NO_EFFECT):
-            await self._hold(client, rng.choice((0, 0.5, None, None)), seconds)
+            use = rng.choice((self._hold, self._acquire))
+            await use(client, rng.choice((0, 0.5, None, None)), seconds)
+
+    async def _acquire(self, client: Client, patience: float | None, seconds: float) -> None:
+        called = time.monotonic()
+        lease = await client.open(NAME, Lock).acquire(ttl=TTL, timeout=patience)
+        self._holds.append(hold := Hold(lease.token, called, time.monotonic(), is_handle=True))
+        await self._use(client, hold, seconds)
+        hold.was_intact = not lease.is_lost
+        was_held = await lease.release()
+        require(hold.was_intact or not was_held, "lost leases", f"{hold} came back")
+
+    async def _use(self, client: Client, hold: Hold, seconds: float) -> None:
+        try:
+            self._resource.use(hold)
+            await client.sleep(seconds)
+            self._resource.use(hold)
+        finally:
+            hold.left = time.monotonic()
 
     async def _hold(self, client: Client, patience: float | None, seconds: float) -> None:
         called = time.monotonic()
         async with client.open(NAME, Lock).hold(ttl=TTL, timeout=patience) as token:
             self._holds.append(hold := Hold(token, called, time.monotonic()))
-            try:
-                self._resource.use(hold)
-                await client.sleep(seconds)
-                self._resource.use(hold)
-            finally:
-                hold.left = time.monotonic()
+            await self._use(client, hold, seconds)
         hold.was_intact = True
 
     async def check(self, client: Client, backup: Backup | None) -> Counter[str]:
@@ -98,6 +112,7 @@ def check_holds(holds: Sequence[Hold]) -> Counter[str]:
     return Counter(
         {
             "lock grants": len(holds),
+            "lock grants by acquire": sum(hold.is_handle for hold in holds),
             "lock leases renewed": sum(h.was_intact and h.left > h.entered + TTL for h in holds),
             "lock leases lost": sum(not hold.was_intact for hold in holds),
             "lock holders fenced off": sum(hold.was_rejected for hold in holds),

@@ -20,6 +20,17 @@ from tests.tools.models.world import require
 from .proxy import Proxies
 
 _TRIORAFT: Final = (sys.executable, "-m", "trioraft")
+SKEW: Final = 2 * 86_400
+SKEWED_NODE: Final = 1
+"""The wall clock of this node is `SKEW` seconds ahead."""
+_SKEWED: Final = (
+    sys.executable,
+    "-c",
+    (
+        f"import runpy, time; time.time = lambda right=time.time: right() + {SKEW};"
+        " runpy.run_module('trioraft', run_name='__main__')"
+    ),
+)
 _CONFIG: Final = """\
 data_dir = "data-{node_id}"
 
@@ -70,9 +81,10 @@ class Servers:
             "listen": f"127.0.0.1:{self.ports[node_id]}",
         }
         path = self.folder / f"node-{node_id}.log"
+        program = _SKEWED if node_id == SKEWED_NODE else _TRIORAFT
         with path.open("ab") as log:
             process = self.processes[node_id] = await trio.lowlevel.open_process(
-                [*_TRIORAFT, "serve", "node.toml", *(f"--{k}={v}" for k, v in flags.items())],
+                [*program, "serve", "node.toml", *(f"--{k}={v}" for k, v in flags.items())],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

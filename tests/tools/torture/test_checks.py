@@ -11,6 +11,7 @@ import pytest
 from trioraft.testing import PropertyViolation
 
 from .clients import Attempt, Backup, as_of
+from .counts import check_counts
 from .database import Request, Transfer, check_books
 from .locks import TTL, Hold, Resource, check_holds
 from .maps import Access, Price, check_maps, number_of, price_of
@@ -199,3 +200,15 @@ def test_correct_books_pass():
 def test_wrong_books_are_rejected(name, change):
     with rejects(name):
         check_books(**BOOKS | change)
+
+
+def test_increments_count_once_and_in_order():
+    def history(*sums):
+        return [Attempt(began=0), *(Attempt(**done(2 * n, each)) for n, each in enumerate(sums))]
+
+    assert check_counts(history(1, 3), 3)["increments"] == 2
+    for sums, total in (((1, 1), 2), ((1, 3), 2), ((1, 2), 4)):
+        with rejects("exactly once"):
+            check_counts(history(*sums), total)
+    with rejects("linearizability"):
+        check_counts(history(2, 1), 2)

@@ -10,6 +10,7 @@ import trio
 from trioraft.testing import raft_cluster
 
 from .clients import Client
+from .counts import Counts
 from .locks import Locks
 from .maps import Maps
 from .queues import Queues
@@ -19,7 +20,8 @@ from .queues import Queues
     ("make", "event"),
     [
         (Maps, "map writes by transaction"),
-        (Locks, "lock grants"),
+        (Counts, "increments"),
+        (Locks, "lock grants by acquire"),
         (Queues, "jobs finished that came by timer"),
     ],
 )

@@ -1,0 +1,48 @@
+"""A key that all clients increment. Its ttl outlasts the run, unless a wrong clock expires it."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+from tests.tools.models.world import require
+from trioraft.objects import Map
+
+from .clients import Attempt, Backup, Client, as_of
+from .servers import SKEW
+
+NAME: Final = "counts"
+TTL: Final = SKEW / 2
+
+
+class Counts:
+    def __init__(self) -> None:
+        self.groups = {NAME: Map}
+        self.actions = (self._increment,)
+        self._history: list[Attempt] = []
+
+    async def _increment(self, client: Client, rng: random.Random) -> None:
+        self._history.append(attempt := Attempt())
+        await client.call(attempt, rng, partial(client.open(NAME, Map).increment, "hits", ttl=TTL))
+
+    async def check(self, client: Client, backup: Backup | None) -> Counter[str]:
+        counts = client.open(NAME, Map)
+        left = await counts.remaining_ttl("hits")
+        require(left is None or left <= TTL, "expiry", f"the key has {left} s left")
+        return check_counts(as_of(self._history, backup), await counts.get("hits") or 0)
+
+
+def check_counts(history: Sequence[Attempt], total: int) -> Counter[str]:
+    done = sorted((each for each in history if each.outcome == "done"), key=lambda a: a.result)
+    highest, latest = 0, -1.0
+    for each in done:
+        require(each.result > highest, "exactly once", f"{each} repeats a sum")
+        require(each.ended > latest, "linearizability", f"{each} counts a later call")
+        highest, latest = each.result, max(latest, each.began)
+    possible = sum(each.outcome != "no effect" for each in history)
+    text = f"the total is {total}, and should be from {highest} to {possible}"
+    require(highest <= total <= possible, "exactly once", text)
+    return Counter({"increments": len(done)})
