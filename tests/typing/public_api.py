@@ -460,12 +460,12 @@ class BlockingShelf(trioraft.blocking.Blocking, Shelf):
 def use_in_blocking_code() -> None:
     """The class determines whether calls are awaited."""
     with trioraft.blocking.connect(["10.0.0.1:5001"], cluster_id="books", patience=5) as cluster:
-        assert_type(cluster, trioraft.blocking.Portal)
+        assert_type(cluster, trioraft.blocking.BlockingCluster)
         shelf = cluster.open(7, BlockingShelf, timeout=2)
         assert_type(shelf.put("Emma"), int)
         shelf.put(5)  # type: ignore[arg-type]  # a title is a str
         assert_type(cluster.open(7, Shelf), Any)
-        cluster.open(7, str)  # type: ignore[type-var]  # not a Replicated subclass
+        cluster.open(7, str)  # type: ignore[arg-type]  # not a Replicated subclass
         with trioraft.blocking.timeout(2), trioraft.blocking.open_http(cluster, "*:0") as url:
             assert_type(url, str)
         trioraft.http_app(cluster)
