@@ -345,7 +345,7 @@ async def test_builtin_types(virtual_time: None, capsys: pytest.CaptureFixture[s
         }
         assert await names["store"].get("ada") == {"name": "Ada"}
         assert ({"to": "ada@example.com"},) in done
-        assert [what[1] for what in done if len(what) == 2] == ["a page"] * 2
+        assert [what[1] for what in done if len(what) == 2] == ["a page"] * 3
 
 
 async def test_cli(virtual_time: None) -> None:

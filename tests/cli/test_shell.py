@@ -393,6 +393,25 @@ def test_lock_excludes_others_and_forwards_signals(nodes: Nodes, tmp_path: Path)
     assert nodes.run("lock", "b", "--timeout=60", "--", "true").code == 0, "it was released"
 
 
+def test_a_revoked_lock_stops_its_command(nodes: Nodes) -> None:
+    with nodes.start("lock", "r", "--ttl=3", "--", "sh", "-c", "echo held; read _") as holder:
+        assert progress.read_line(holder) == b"held\n"
+        assert nodes.run("call", "locks", "revoke", "r").code == 0
+        assert progress.wait(holder) == 123
+
+
+def test_an_outage_does_not_exit_like_a_taken_lock(nodes: Nodes, monkeypatch) -> None:
+    ask = RemoteGroup.ask
+
+    async def partitioned(group, route, kind, payload):
+        if b"_acquire" in payload:
+            await trio.sleep_forever()
+        return await ask(group, route, kind, payload)
+
+    monkeypatch.setattr(RemoteGroup, "ask", partitioned)
+    assert nodes.run("lock", "o", "--timeout=0", "--", "true").code == 125
+
+
 @pytest.mark.slow
 def test_the_command_does_not_survive_a_killed_lock_process(nodes: Nodes) -> None:
     with nodes.start("lock", "c", "--", "sh", "-c", "sleep 600 & echo held; wait") as holder:

@@ -140,7 +140,7 @@ def _add_lock(commands: Commands) -> None:
     parser.usage = "%(prog)s [OPTIONS] NAME -- COMMAND [ARGUMENT ...]"
     parser.epilog = (
         f"The command gets the fencing token in {TOKEN_VARIABLE}. Exit codes: the command's own;"
-        f" {EXIT_LOST} the lock was lost; {EXIT_BUSY} --timeout expired; {EXIT_FAILED} the lock"
+        f" {EXIT_LOST} the lock was lost; {EXIT_BUSY} it stayed taken; {EXIT_FAILED} the lock"
         " could not be used; 126 or 127 the command could not be started."
     )
     parser.add_argument("name", type=utf8, metavar="NAME", help="the name of the lock")
