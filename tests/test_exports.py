@@ -147,6 +147,7 @@ OBJECTS = {
     "LockTakenError",
     "LockUnreachableError",
     "Map",
+    "MapContents",
     "Queue",
     "QueueEmptyError",
     "QueueFullError",

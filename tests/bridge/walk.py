@@ -240,6 +240,8 @@ async def typed_values(node, place, first):
     assert (await orders.get("a"), await orders.find("a")) == (order, (order, 2))
     assert await orders.scan() == await objects.ShardedMap([orders]).scan()
     assert (await anext(orders.watch(after=0))).value == order
+    assert await orders.replace("a", order) == 3
+    assert await place.open(first + 1, Map[Decimal]).increment("n") == 1
     await orders.put_many({"b": order})
     assert await orders.get_many(["b"]) == {"b": order}
     await jobs.put(order, id="a")
@@ -275,6 +277,16 @@ async def map_(mode, users):
     assert await users.write_if({"a": 4}, {"c": 3}, delete=["a"]) == 7
     assert await users.get_many(["a", "b"]) == {"b": 2}
     assert await users.find_many(["c"]) == {"c": (3, 7)}
+    await expiring_keys(users)
+
+
+async def expiring_keys(store):
+    async with store.ephemeral("x/held", 1, ttl=600) as version:
+        assert await store.replace("x/held", 2, version) > version
+        assert 0 < await store.remaining_ttl("x/held") <= 601
+    assert await store.increment("x/hits", ttl=600) == 1
+    assert await store.touch("x/hits", None)
+    assert await store.delete_prefix("x/") == 1
 
 
 async def transaction(place, users, visits, store):
@@ -298,6 +310,7 @@ async def sharded_map(store):
     assert [key for key, _, _ in (await store.scan(limit=4))[0]] == [*"acde"]
     await store.put_many({"b": 1, "g": 2})
     assert await store.get_many([*"bgh"]) == {"b": 1, "g": 2}
+    await expiring_keys(store)
     await store.set_quota(2001)
     assert (await store.quota())["limit"] == 2001
 

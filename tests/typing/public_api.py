@@ -29,6 +29,7 @@ from trioraft.objects import (
     LockTakenError,
     LockUnreachableError,
     Map,
+    MapContents,
     Queue,
     QueueEmptyError,
     QueueFullError,
@@ -432,6 +433,14 @@ async def use_objects(manager: trioraft.MultiRaftManager) -> None:
     assert_type(await ages.get_many(["ada"]), dict[str, int])
     assert_type(await ages.find_many(["ada"]), dict[str, tuple[int, int]])
     assert_type(await ages.write_if({"ada": 1}, {"bob": 2}, delete=["ada"]), int | None)
+    assert_type(await ages.increment("ada", ttl=60), int)
+    assert_type(await ages.replace("ada", 37), int | None)
+    assert_type(await ages.touch("ada", None), bool)
+    assert_type(await ages.remaining_ttl("ada"), float | None)
+    assert_type(await ages.delete_prefix("a"), int)
+    assert_type(MapContents(ages).get("ada"), int | None)
+    async with ages.ephemeral("ada", 36, ttl=5) as first_version:
+        assert_type(first_version, int)
     assert_type(await ages.watch().start(), int)
     assert_type(ages.watch().position, int | None)
     await ages.put("ada", "old")  # type: ignore[arg-type]  # an age is a number

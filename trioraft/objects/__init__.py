@@ -1,6 +1,7 @@
 """The built-in replicated types. They are ordinary subclasses of `trioraft.Replicated`.
 
-- `_map`: `Map`, with `_batches`, `_history` and `_watch`. `_sharded_map`: `ShardedMap`.
+- `_map`: `Map`, with `_batches`, `_ephemeral`, `_history`, `_map_reads` and `_watch`.
+- `_contents`: `MapContents`. `_sharded_map`: `ShardedMap`.
 - `_set` and `_counter`: `Set` and `Counter`.
 - `_lock`: `Lock`, `Semaphore` and `Election`. Their state machine is in `_places` and `_lines`,
   and the caller's side in `_acquiring`.
@@ -60,6 +61,7 @@ from ._acquiring import (
     ReentryError as ReentryError,
 )
 from ._collections import Change as Change, ChangesLostError as ChangesLostError
+from ._contents import MapContents as MapContents
 from ._counter import Counter as Counter
 from ._leases import LeaseLostError as LeaseLostError
 from ._lock import (
