@@ -45,7 +45,7 @@ LAYERS: dict[str, set[str]] = {
     "web": BELOW_NODES | {"manager"},
     "serve": BELOW_NODES | {"manager", "web"},
     "bridge": BELOW_NODES | {"manager", "web", "serve"},
-    "testing": BELOW_NODES | {"manager", "serve", "bridge"},
+    "testing": BELOW_NODES | {"manager", "serve", "blocking"},
     "cli": BELOW_NODES | {"manager", "web", "serve", "testing"},
 }
 

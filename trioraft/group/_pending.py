@@ -263,7 +263,7 @@ class PendingWatch:
                 text += f". It includes {_counted(dead, 'dead letter')}"
                 advice = f"retry or drop them with {self._letters_command()}. Otherwise {advice}"
             yield f"{text}: {advice}"
-        # Timers fire by the leader's clock, so a follower cannot tell that one is late.
+        # Only the leader knows the log's time, so a follower cannot tell that one is late.
         is_late = self._driver.is_leader and self.overdue >= STUCK_SECONDS
         if is_late and self._is_stuck(summary.first_timer):
             yield (

@@ -5,7 +5,7 @@ a crashed worker becomes due again automatically, and delays, retries and leases
 mechanism. A job that runs out of attempts becomes a *dead letter*, and waits for an operator.
 
 Due times are in log time (`ApplyContext.time`), because a lease can outlast any process that could
-watch it. If a new leader's clock is ahead, leases expire early, and two workers may hold the same
+watch it. If most voters' clocks jump ahead, leases expire early, and two workers may hold the same
 job. Jobs must therefore be idempotent, or check their fencing tokens.
 
 Idle workers wait in a line on a replica (`NotYet`), and the first one sleeps until the next due
@@ -190,7 +190,7 @@ class Queue(WithQuota, Generic[V]):
     A worker holds a lease on its job, which `work` renews. If the worker crashes or is partitioned,
     another one gets the job when the lease expires. **So a job may run twice**, even concurrently:
     a paused worker can resume without knowing that it lost the lease. Leases use log time, so they
-    can also expire early if a new leader's clock is ahead. Where that matters, the job's side
+    can also expire early if most voters' clocks jump ahead. Where that matters, the job's side
     effects must check `Job.token`.
 
     A job that fails in `work` is retried with exponential backoff, until it runs out of attempts

@@ -12,7 +12,7 @@ import trio
 from .._errors import GroupStoppedError, check_seconds
 from .._tasks import open_tasks
 from .._types import GroupId, NodeId
-from ..bridge import Portal, connect_blocking
+from ..blocking import BlockingCluster, Portal, connect
 from ..group import RaftGroup
 from ..manager import (
     MultiRaftConfig,
@@ -41,7 +41,7 @@ class RaftServer:
     ``raft_server`` starts one. Their cluster id is ``"test"``.
     """
 
-    def __init__(self, nodes: Any, addresses: list[str], client: Portal) -> None:
+    def __init__(self, nodes: Any, addresses: list[str], client: BlockingCluster) -> None:
         self._nodes = nodes
         self.addresses: Final = addresses
         """The nodes' loopback addresses."""
@@ -69,7 +69,7 @@ def open_server(classes: Sequence[type[Replicated]]) -> Iterator[RaftServer]:
     with Portal(_open_nodes(classes), is_node=False) as portal:
         nodes: Any = portal
         addresses = nodes.addresses()
-        with connect_blocking(addresses, cluster_id=CLUSTER_ID) as client:
+        with connect(addresses, cluster_id=CLUSTER_ID) as client:
             yield RaftServer(nodes, addresses, client)
 
 
