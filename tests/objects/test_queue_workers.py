@@ -15,6 +15,7 @@ import trio
 from tests.replicated.kit import OneLog
 from trioraft import ConfigError, GroupConfig, command, connect
 from trioraft.objects import Job, Queue
+from trioraft.objects._dispatch import LogClock
 from trioraft.replicated import Calls
 from trioraft.testing import raft_cluster
 
@@ -220,3 +221,11 @@ async def test_a_worker_joins_the_line_when_the_feature_level_rises(
             names = [entry.call.name for entry in cluster.history.applied.values()]
             assert "_take" in names
             assert names[-1] == "trioraft._trioraft_take"
+
+
+def test_a_worker_asks_again_if_a_step_of_the_clocks_reached_the_leader_late() -> None:
+    clock = LogClock()
+    clock.advance(1000)
+    assert clock.wait_for(1000) == 0
+    clock.observe_request(0, found_job=False)
+    assert clock.wait_for(1000) == pytest.approx(1, abs=0.01)

@@ -43,10 +43,12 @@ class LogClock:
 
     def wait_for(self, due: float) -> float:
         """Return the seconds until the log time `due`, or 0 if a worker should ask now."""
+        by_clock, until_probe = due - self._wall_time, _PROBE_INTERVAL - self._since_sent
         if self._estimate is None:
-            seconds = min(due - self._wall_time, _PROBE_INTERVAL - self._since_sent)
+            seconds = min(by_clock, until_probe)
         else:
-            seconds = due - self._estimate
+            # A step of the clocks may reach the leader just after it has corrected the estimate.
+            seconds = min(due - self._estimate, max(by_clock, until_probe))
         if seconds > 0:
             return seconds + _RESOLUTION
         self._since_sent = 0.0
