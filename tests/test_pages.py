@@ -47,6 +47,7 @@ ELSEWHERE = {
     "quickstart.md": "test_readme.py",
     "backup.md": "examples/test_recovery_drill.py",
     "configuration.md": "serve/test_page.py",
+    "recipes.md": "examples/test_recipes.py",
     "testing.md": "testing/test_guide.py",
     "troubleshooting.md": "manager/admin/test_troubleshooting.py",
 }
@@ -485,7 +486,19 @@ def commands(page: str) -> list[list[str]]:
     return [words for words in found if words]
 
 
-OTHER_PROGRAMS = {"apt-get", "cat", "curl", "eval", "git", "kill", "mv", "source", "twine", "wait"}
+OTHER_PROGRAMS = {
+    "apt-get",
+    "cat",
+    "curl",
+    "eval",
+    "git",
+    "gunicorn",
+    "kill",
+    "mv",
+    "source",
+    "twine",
+    "wait",
+}
 
 
 @pytest.mark.parametrize("page", pages_with("sh", "console"))
