@@ -54,7 +54,7 @@ def test_nested_blocks_unwind_and_other_threads_keep_what_they_hold(site: Site) 
     assert site.next_attempt() == 1
 
 
-@pytest.mark.parametrize("parent", ["gathered", "grouped"])
+@pytest.mark.parametrize("parent", ["gathered", "grouped", "nested"])
 def test_each_asyncio_task_finishes_its_cleanup(site: Site, parent: str) -> None:
     program = f"""
     inside = []
@@ -77,6 +77,12 @@ def test_each_asyncio_task_finishes_its_cleanup(site: Site, parent: str) -> None
             for _ in range(5):
                 group.create_task(worker())
             await asyncio.sleep(600)
+    async def level(depth):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(level(depth - 1) if depth else gathered())
+    async def nested():
+        async with lock.hold("a", ttl=600):
+            await level(4)
     run({parent})
     """
     for number in range(3):
