@@ -6,11 +6,12 @@ import random
 
 import pytest
 
-from tests.core.harness import TIMING, make_leader, voters_of
+from tests.core.harness import TIMING, make_leader, make_raft, voters_of
 from trioraft._types import EntryId, Member
 from trioraft.core import (
     Attach,
     Campaign,
+    Configuration,
     Durable,
     Entry,
     EntryKind,
@@ -140,3 +141,10 @@ def test_no_campaign_starts_before_a_majority_of_clocks_is_known(is_transfer) ->
     raft.clock.peers[2] = 0
     raft.step(event, 40)
     assert raft.role is not Role.FOLLOWER
+
+
+def test_the_smallest_quorum_of_a_joint_configuration_knows_the_time() -> None:
+    raft = make_raft(1, Configuration({1, 2, 4}, outgoing={1, 2, 3}))
+    raft.clock.offset, raft.clock.peers = 2 * DAY, {2: DAY}
+    raft.step(Campaign(), 10)
+    assert (raft.role, raft.next_time(10)) == (Role.PRE_CANDIDATE, DAY + 10)

@@ -568,8 +568,10 @@ class Replica:
         return self.liveness.get(node_id, LONG_AGO)
 
     def median_clock(self, near: Millis = 0) -> Millis | None:
-        """Return `WallClock.median` for the current voters."""
-        return self.clock.median(self.me.node_id, self.configuration.voter_ids(), near)
+        """Return `WallClock.median` for the voters. In a joint configuration only the new ones
+        count, because a quorum need not be a majority of both halves together.
+        """
+        return self.clock.median(self.me.node_id, self.configuration.voters, near)
 
     def next_time(self, now: Millis) -> Millis:
         """Return the timestamp that this replica would give an entry, as the leader. A replica that
