@@ -1,6 +1,6 @@
 """The built-in replicated types. They are ordinary subclasses of `trioraft.Replicated`.
 
-- `_map`: `Map`, with `_batches`, `_ephemeral`, `_history`, `_map_reads` and `_watch`.
+- `_map`: `Map`, with `_batches`, `_ephemeral`, `_history`, `_watch` and the `_map_*` modules.
 - `_contents`: `MapContents`. `_sharded_map`: `ShardedMap`.
 - `_set` and `_counter`: `Set` and `Counter`.
 - `_lock`: `Lock`, `Semaphore` and `Election`. Their state machine is in `_places` and `_lines`,

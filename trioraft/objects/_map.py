@@ -18,7 +18,6 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
-from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, ParamSpec, TypeVar
 
@@ -26,22 +25,18 @@ from .._errors import (
     ConditionFailedError,
     ConfigError,
     NotAllowedError,
-    WireError,
     check_seconds,
     repr_of,
 )
-from .._machine import ApplyContext
-from ..group import ROUND_SECONDS, in_thread
+from ..group import ROUND_SECONDS
 from ..replicated import (
     Body,
     Command,
     NotYet,
     SortedDict,
-    are_large,
     as_step,
     checked,
     command,
-    logical_size,
     of_library,
     query,
 )
@@ -52,7 +47,6 @@ from ._batches import (
     check_prefix,
     check_ttl,
     check_write,
-    name_bad_value,
     take_items,
     take_keys,
 )
@@ -77,8 +71,20 @@ from ._history import (
     version_at,
 )
 from ._leases import LEASE_MAX, LEASE_MIN, check_holder_key, check_lease
+from ._map_calls import check_values, find_batch, require_level, write_batch
 from ._map_reads import DUE, TTL_LEVEL, estimate, logged_time, seconds_until
-from ._quota import WithQuota, check_growth, check_room
+from ._map_writes import (
+    check_batch_room,
+    context_of,
+    due_key,
+    has_key,
+    holder_of,
+    next_expiry,
+    replace_value,
+    schedule,
+    set_expiry,
+)
+from ._quota import WithQuota, check_room
 from ._values import Typed, decode_anywhere, encoding, specialize
 from ._watch import TypedWatch, Watch
 
@@ -204,7 +210,7 @@ class Map(WithQuota, Generic[V]):
         check_key(key)
         check_write({}, {key: value}, [], None)
         self._begin()
-        return _replace(self, key, value) if _has(self, key, version) else None
+        return replace_value(self, key, value) if has_key(self, key, version) else None
 
     @of_library(TTL_LEVEL, is_operation=False)
     @checked(key=check_key_size)
@@ -236,7 +242,7 @@ class Map(WithQuota, Generic[V]):
         if abs(total) > COUNT_MAX:
             raise ConfigError(f"adding {repr_of(amount)} to key {repr_of(key)} overflows 64 bits")
         if exists:
-            _replace(self, key, total)
+            replace_value(self, key, total)
         else:
             self._store(key, total, ttl)
         return value + amount
@@ -256,8 +262,8 @@ class Map(WithQuota, Generic[V]):
         """
         check_ttl(ttl)
         self._begin()
-        if is_found := _has(self, key, version):
-            _touch(self, key, ttl)
+        if is_found := has_key(self, key, version):
+            set_expiry(self, key, ttl)
         return is_found
 
     @command
@@ -266,7 +272,7 @@ class Map(WithQuota, Generic[V]):
         it, and readers and watchers call it when a key is due.
         """
         self._begin()
-        self._trioraft.notify(_context(self).index, EXPIRY_TOPIC)
+        self._trioraft.notify(context_of(self).index, EXPIRY_TOPIC)
         return self._time
 
     @as_step(_map_steps.put_many)
@@ -285,7 +291,7 @@ class Map(WithQuota, Generic[V]):
 
         *Cancellation:* the keys may still be stored, all or none.
         """
-        return await _write(self, "Map.put_many", {}, take_items("items", items), [], ttl) or 0
+        return await write_batch(self, "Map.put_many", {}, take_items("items", items), [], ttl) or 0
 
     @as_step(_map_steps.write_if)
     async def write_if(
@@ -310,7 +316,7 @@ class Map(WithQuota, Generic[V]):
         """
         items = take_items("put", {} if put is None else put)
         versions, keys = take_items("expected", expected), take_keys("delete", delete)
-        return await _write(self, "Map.write_if", versions, items, keys, ttl)
+        return await write_batch(self, "Map.write_if", versions, items, keys, ttl)
 
     @of_library(LEVEL, is_operation=False)
     @command
@@ -325,8 +331,8 @@ class Map(WithQuota, Generic[V]):
         if any(self._version_of(key) != version for key, version in expected.items()):
             return None
         delete = [key for key in dict.fromkeys(delete) if self._version_of(key)]
-        _check_room(self, put, delete)
-        items, index = self._items, _context(self).index
+        check_batch_room(self, put, delete)
+        items, index = self._items, context_of(self).index
         for key in delete:
             self._forget_time(key)
             del items[key]
@@ -339,7 +345,7 @@ class Map(WithQuota, Generic[V]):
             items[key] = value, record(self, key, value, index), expires
         if ttl is not None:
             for key in put:
-                _schedule(self, key, expires)
+                schedule(self, key, expires)
         trim(self, max(1, len(put) + len(delete)))
         return self._version
 
@@ -354,7 +360,7 @@ class Map(WithQuota, Generic[V]):
         *Cancellation:* some keys may be left, as after an error. Call again.
         """
         check_prefix(prefix)
-        await _require_level(self, "Map.delete_prefix", TTL_LEVEL)
+        await require_level(self, "Map.delete_prefix", TTL_LEVEL)
         total, has_more = 0, True
         while has_more:
             count, has_more = await self._trioraft_delete_prefix(prefix)
@@ -400,8 +406,8 @@ class Map(WithQuota, Generic[V]):
         check_key(key)
         check_seconds("ttl", ttl, LEASE_MIN, LEASE_MAX)
         put = await decode_anywhere(self._trioraft_encode, {key: value})
-        await _name_bad_value(put)
-        await _require_level(self, "Map.ephemeral", TTL_LEVEL)
+        await check_values(put)
+        await require_level(self, "Map.ephemeral", TTL_LEVEL)
         async with hold_key(self, key, put[key], ttl) as version:
             yield version
 
@@ -421,8 +427,8 @@ class Map(WithQuota, Generic[V]):
     @command
     def _trioraft_renew(self, key: str, holder: int, ttl: float) -> bool:
         self._begin()
-        if is_held := _holder_of(self, key) == holder:
-            _touch(self, key, ttl)
+        if is_held := holder_of(self, key) == holder:
+            set_expiry(self, key, ttl)
         return is_held
 
     @of_library(TTL_LEVEL, is_operation=False)
@@ -430,7 +436,7 @@ class Map(WithQuota, Generic[V]):
     @command
     def _trioraft_release(self, key: str, holder: int) -> None:
         self._begin()
-        if _holder_of(self, key) == holder:
+        if holder_of(self, key) == holder:
             self._remove(key)
 
     # --- the commands behind `Step.or_abort` ------------------------------------------------------
@@ -494,7 +500,7 @@ class Map(WithQuota, Generic[V]):
 
     def _begin(self) -> None:
         """Advance to the command's timestamp, and remove a batch of expired keys."""
-        self._time = _context(self).time
+        self._time = context_of(self).time
         if not self._due:
             return
         for _ in range(EXPIRED_MAX):
@@ -523,7 +529,7 @@ class Map(WithQuota, Generic[V]):
         version = self._note(key, value)
         self._items[key] = value, version, expires
         if ttl is not None:
-            _schedule(self, key, expires)
+            schedule(self, key, expires)
         return version
 
     def _remove(self, key: str) -> None:
@@ -534,13 +540,13 @@ class Map(WithQuota, Generic[V]):
     def _forget_time(self, key: str) -> None:
         expires = self._items[key][2] if key in self._items else math.inf
         if expires < math.inf:
-            del self._due[_place(expires, key)]
+            del self._due[due_key(expires, key)]
             if self._trioraft_holders and key in self._trioraft_holders:
                 del self._trioraft_holders[key]
 
     def _note(self, key: str, value: V | None) -> int:
         """Record a change for watchers, and return its version."""
-        version = record(self, key, value, _context(self).index)
+        version = record(self, key, value, context_of(self).index)
         trim(self)
         return version
 
@@ -578,13 +584,13 @@ class Map(WithQuota, Generic[V]):
 
         *Cancellation:* has no side effects.
         """
-        found = await _find_many(self, "Map.get_many", keys)
+        found = await find_batch(self, "Map.get_many", keys)
         return {key: value for key, (value, _) in found.items()}
 
     @as_step(_map_steps.find_many)
     async def find_many(self, keys: Iterable[str]) -> dict[str, tuple[V, int]]:
         """Like `get_many`, but return each value with its version, for use with `write_if`."""
-        return await _find_many(self, "Map.find_many", keys)
+        return await find_batch(self, "Map.find_many", keys)
 
     @as_step(_map_steps.scan)
     async def scan(
@@ -715,7 +721,7 @@ class Map(WithQuota, Generic[V]):
         """Return a page of changes, the last version scanned, the map's version, and the next
         expiry time.
         """
-        return *read_page(self, version, prefix), self._version, _next_expiry(self)
+        return *read_page(self, version, prefix), self._version, next_expiry(self)
 
     @of_library(LEVEL, is_operation=False)
     @query(level="stale")
@@ -739,7 +745,7 @@ class Map(WithQuota, Generic[V]):
         page, scanned = read_page(self, max(version, trioraft_quiet or 0), prefix)
         # Nothing can expire in a locked map, and each attempt would take a place in its line.
         is_locked = self._trioraft_lock()[0] is not None
-        expires = _next_expiry(self) if self._time >= expired_at and not is_locked else math.inf
+        expires = next_expiry(self) if self._time >= expired_at and not is_locked else math.inf
         if now is not None and expires < math.inf and self._trioraft.level >= TTL_LEVEL:
             now = estimate(self)
             expires = DUE if expires <= now else expires
@@ -769,140 +775,6 @@ class Map(WithQuota, Generic[V]):
 
     def _trioraft_decode(self, found: dict[str, tuple[Any, int]]) -> dict[str, tuple[V, int]]:
         return found
-
-
-def _context(store: Map[Any]) -> ApplyContext:
-    """Return `store.context`, without the cost of creating it."""
-    running = store._trioraft.running
-    return (running and running.context) or store.context
-
-
-def _has(store: Map[Any], key: str, version: int | None) -> bool:
-    """Whether a key exists, with this version if one is given."""
-    found = store._version_of(key)
-    if version is not None:
-        check_write({key: version}, {}, [], None)
-    return bool(found) and version in (None, found)
-
-
-def _holder_of(store: Map[Any], key: str) -> int | None:
-    holders = store._trioraft_holders
-    return holders.get(key) if holders and store._version_of(key) else None
-
-
-def _replace(store: Map[Any], key: str, value: Any) -> int:
-    _, version, expires = store._items[key]
-    check_room(store, store._items, key, (value, version, expires))
-    version = store._note(key, value)
-    store._items[key] = value, version, expires
-    return version
-
-
-def _touch(store: Map[Any], key: str, ttl: float | None) -> None:
-    value, version, before = store._items[key]
-    expires = math.inf if ttl is None else store._time + ttl
-    if ttl is None:
-        store._forget_time(key)
-    elif before < math.inf:
-        del store._due[_place(before, key)]
-    store._items[key] = value, version, expires
-    if expires < before:
-        _schedule(store, key, expires)
-    elif ttl is not None:
-        store._due[_place(expires, key)] = key  # no watcher has to wake earlier
-
-
-async def _require_level(store: Map[Any], name: str, level: int = LEVEL) -> None:
-    """Check the feature level here, so that the error names the public method."""
-    calls = store._trioraft
-    if calls.level < level:
-        group = calls.check(name)
-        group.loop_guard.check(name)
-        await calls.caller.require_level(group, level, name)
-
-
-async def _write(
-    store: Map[Any],
-    name: str,
-    expected: dict[str, int],
-    put: dict[str, Any],
-    delete: list[str],
-    ttl: float | None,
-) -> int | None:
-    check_write(expected, put, delete, ttl)
-    if isinstance(store, Typed) and are_large((), put):
-        return await _write_large(store, name, (expected, put, delete, ttl))
-    put = store._trioraft_encode(put)
-    await _require_level(store, name)
-    try:
-        return await store._trioraft_write(expected, put, delete, ttl)
-    except WireError:
-        await _name_bad_value(put)
-        raise
-
-
-async def _write_large(store: Map[Any], name: str, arguments: tuple[Any, ...]) -> int | None:
-    """Convert the values in a worker thread, in line with the object's other commands."""
-    put: dict[str, Any] = {}
-
-    def convert(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        put.update(encoded := store._trioraft_encode(args[1]))
-        return (args[0], encoded, *args[2:]), kwargs, None
-
-    await _require_level(store, name)
-    calls = store._trioraft
-    try:
-        version: int | None = await calls.caller.propose(
-            calls.check(name), Map._trioraft_write, arguments, {}, convert
-        )
-    except WireError:
-        await _name_bad_value(put)
-        raise
-    return version
-
-
-async def _name_bad_value(put: dict[str, Any]) -> None:
-    if are_large((), put):
-        await in_thread(partial(name_bad_value, put))
-    else:
-        name_bad_value(put)
-
-
-async def _find_many(store: Map[V], name: str, keys: Iterable[str]) -> dict[str, tuple[V, int]]:
-    wanted = take_keys("keys", keys)
-    await _require_level(store, name)
-    found = await store._read(store._trioraft_find, wanted)
-    return (
-        await decode_anywhere(store._trioraft_decode, found) if isinstance(store, Typed) else found
-    )
-
-
-def _check_room(store: Map[Any], put: dict[str, Any], delete: list[str]) -> None:
-    """Like `check_room`, for the net growth of a write of several keys."""
-    if store._trioraft.quota is None:
-        return
-    items = store._items
-    growth = sum(items._growth(key, (value, 0, math.inf)) for key, value in put.items())
-    growth -= sum(logical_size(key) + logical_size(items[key]) for key in delete)
-    check_growth(store, growth)
-
-
-def _schedule(store: Map[Any], key: str, expires: float) -> None:
-    """Add a key to the expiry index, and wake a watcher if it is the next to expire."""
-    place = _place(expires, key)
-    store._due[place] = key
-    if store._trioraft.parking is not None and store._due.first() == (place, key):
-        store._trioraft.notify(_context(store).index, EXPIRY_TOPIC)
-
-
-def _next_expiry(store: Map[Any]) -> float:
-    due = store._due.first()
-    return math.inf if due is None else store._items[due[1]][2]
-
-
-def _place(expires: float, key: str) -> str:
-    """Return a key's sort key in the expiry index."""
-    return f"{expires:015.3f}{key}"
 
 
 REPAIR: Final = "Open the group as an untyped Map to read it, or put a value that fits"
