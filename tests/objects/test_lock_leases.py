@@ -137,7 +137,7 @@ async def test_only_revoking_needs_the_new_feature_level(virtual_time):
     async with nodes(new=[1, 2], old=[3], machine=Lock) as cluster:
         lock = machine(cluster, 1)
         lease = await lock.acquire()
-        with pytest.raises(VersionError, match=r"revoke\(\) needs feature level 5"):
+        with pytest.raises(VersionError, match=r"Lock\.revoke\(\) needs feature level 5"):
             await lock.revoke()
         assert await lease.release()
         assert await lock.holders() == {}

@@ -86,6 +86,7 @@ def methods_of(kind: type) -> Iterator[tuple[Function, str]]:
         nodes = [
             node
             for each in definition_of(base).body
+            if not (isinstance(each, ast.If) and ast.unparse(each.test) == "not TYPE_CHECKING")
             for node in (each.body if isinstance(each, ast.If) else [each])
             if isinstance(node, Function) and node.name not in seen
         ]

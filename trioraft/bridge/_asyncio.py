@@ -279,7 +279,9 @@ class _LeaseBlock(_Block):
         """Cancel the task, unless it is being cancelled already."""
         if self._task is None or self._task in _terminated:
             return
-        if self._task.cancelling() > self._cancelling:  # a timeout may yet take that back
+        if self._task.done():  # another task does the work, and only the signal can stop it
+            self._end()
+        elif self._task.cancelling() > self._cancelling:  # a timeout may yet take that back
             self._gateway.loop.call_later(_POLL, self.terminate)
         else:
             _terminated.add(self._task)

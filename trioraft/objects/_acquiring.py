@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import islice
-from typing import Any, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 import trio
 
@@ -132,6 +132,18 @@ class Lease:
         self._give_up()
         await release_lease(self._has_ended.wait, self._request.ttl)
         return is_first and not self.is_lost
+
+    if not TYPE_CHECKING:  # type checkers should report the mistake too
+
+        async def __aenter__(self) -> None:
+            await self.release()  # the caller may have no reference to release it with
+            raise TypeError(
+                "the result of acquire() is not a context manager, and was released: for a block,"
+                " call hold(), or lead() on an election"
+            )
+
+        async def __aexit__(self, *_: object) -> None:
+            """Python looks this up before it calls `__aenter__`."""
 
     def _give_up(self) -> None:
         """Start the release."""

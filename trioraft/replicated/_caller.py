@@ -350,6 +350,8 @@ class ObjectCaller:
         """
         if await self.wait_level(group, level):
             return
+        if name.startswith("_") and "." in name:  # a private base class defines the method
+            name = f"{type(self._machine).__name__}.{name.partition('.')[2]}"
         raise FeatureLevelError(
             f"{name}(){detail} needs feature level {level}, and group {group.id} is at level"
             f" {self._calls.level}, because a member has not connected to the leader yet or runs"
