@@ -1,8 +1,8 @@
 """An operator who repairs a `Site` by doing what ``trioraft status`` and the other commands print.
 
-The operator knows what has happened to the hosts: which disks are gone, and which process is a
-copy. That decides the sentences that begin with "If". All else comes from the output. The exception
-is the first command of a forced recovery, for which the status refers to docs/backup.md.
+The operator knows what has happened to the hosts: which disks are gone, which process is a copy,
+and that there is no spare one. That decides the sentences that begin with "If" or "To". All else
+comes from the output, except the first command of a forced recovery, which is in docs/backup.md.
 """
 
 from __future__ import annotations
@@ -84,9 +84,10 @@ class Operator:
             r"another process runs as node": COPY + subject in self.site.up,
             r"it has lost its disk|the disk of node \d+ was replaced": subject in self.lost,
             r"this is the original": at == subject,
+            r"accept that number": f"t has {len(self.site.node_ids)} of " in text,
         }
         sentences = re.split(r"(?<=\.) (?=[A-Z])", text)
-        for sentence in sorted(sentences, key=lambda each: not each.startswith("If")):
+        for sentence in sorted(sentences, key=lambda each: not each.startswith(("If", "To"))):
             if (condition := re.match(r"(If|To) (.*?),", sentence)) and not any(
                 holds and re.match(pattern, condition[2]) for pattern, holds in conditions.items()
             ):
