@@ -340,11 +340,10 @@ class WentAstray:
 
 @attrs.define
 class LeaderWanted:
-    """Callers are waiting for a leader. A replica that has none and cannot campaign polls the
-    voters.
+    """Callers are waiting for a leader. A voter that has just been reopened requests an election.
 
-    This is the only way for a learner to discover that it missed the leader's `Attach`, or its own
-    removal.
+    A replica that has no leader and cannot campaign polls the voters. This is the only way for a
+    learner to discover that it missed the leader's `Attach`, or its own removal.
     """
 
 

@@ -406,7 +406,11 @@ class Replica:
         """The fast path is enabled (`_fast_path`)."""
         self._told = RoleChange(Role.FOLLOWER, self.term, None)
         self.state: RoleState = Follower(
-            leader=None, last_heard=LONG_AGO, election_deadline=self._first_deadline(now)
+            leader=None,
+            last_heard=LONG_AGO,
+            election_deadline=self._first_deadline(now),
+            # The other replicas of a new group may not exist yet.
+            fresh_until=now + timing.election_timeout if self.term else LONG_AGO,
         )
         self.told_state: RoleState | None = self.state
         """The role object last reported to observers, or None if its leader has changed since."""

@@ -126,6 +126,9 @@ class Follower:
     """The applied index last reported to the leader."""
     commit_requested: Index = 0
     """The index in the last `CommitRequest`."""
+    fresh_until: Millis = LONG_AGO
+    """Until when callers may bring the election forward. Set only in a reopened replica."""
+    has_requested_election: bool = False
 
 
 @attrs.define(eq=False)

@@ -174,14 +174,14 @@ class Requests:
         """See `RaftGroup.wait_leader`."""
         try:
             if self._leadership.believed is None:
-                self._inbox.wake()  # from now on, every step checks for a leader
+                self.seek_leader()  # from now on, every step checks for a leader
             return await self._leadership.wait()
         except GroupStoppedError:
             await pause(self._host)
             raise
 
     def seek_leader(self) -> None:
-        """Make this replica ask the voters for the leader, if it would not otherwise do so."""
+        """Report that a caller needs a leader (`LeaderWanted`), and schedule a step."""
         self._inbox.want_leader()
 
     def no_leader(self, refusal: str | None = None) -> NotLeaderError:

@@ -21,6 +21,8 @@ def describe_object(parts: NodeParts, group_id: GroupId) -> dict[str, Any]:
     """Return what a client needs to know before it can call the object of a group."""
     group = replica_of(parts, group_id)
     machine = object_of(group)
+    if group.leader is None:  # the client sends no call until there is one
+        driver_of(group).requests.seek_leader()
     addresses, exchange = parts.book.addresses(), calls_of(machine).exchange
     lock = exchange and exchange.transactions.locked()
     return {
