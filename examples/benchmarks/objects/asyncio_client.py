@@ -14,9 +14,10 @@ from kv_node.parent import die_with_parent
 
 import trioraft
 from benchmarks.node import GC_THRESHOLDS
-from benchmarks.objects.process import LOCK, MAP
+from benchmarks.objects.classes import ORDER, Store, StrictStore
+from benchmarks.objects.process import COUNTERS, LOCK, MAP, STORE, STRICT_STORE
 from benchmarks.objects.timing import VALUE, Operation, Timing, key_of
-from trioraft.objects import Lock, Map
+from trioraft.objects import Counter, Lock, Map
 
 _ETCD_LEASE_SECONDS = 3600
 """aetcd does not revoke a lock's lease. If leases expired, that would load later measurements."""
@@ -27,6 +28,13 @@ _NATS_SECONDS = 30
 async def open_trioraft(addresses: list[str]) -> AsyncIterator[dict[str, Operation]]:
     async with trioraft.connect(addresses, cluster_id="bench") as cluster:
         values, locks = cluster.open(MAP, Map), cluster.open(LOCK, Lock)
+        store, strict = cluster.open(STORE, Store), cluster.open(STRICT_STORE, StrictStore)
+        counters = [cluster.open(group, Counter) for group in COUNTERS]
+
+        async def transfer(source: int, target: int) -> None:
+            await cluster.atomically(
+                trioraft.step(counters[source].add, -1), trioraft.step(counters[target].add, 1)
+            )
 
         async def hold(task: int) -> None:
             async with locks.hold(key_of(task)):
@@ -35,6 +43,14 @@ async def open_trioraft(addresses: list[str]) -> AsyncIterator[dict[str, Operati
         yield {
             "put": lambda task: values.put(key_of(task), VALUE),
             "get": lambda task: values.get(key_of(task)),
+            "store_put": lambda task: store.put(key_of(task), VALUE),
+            "store_get": lambda task: store.get(key_of(task)),
+            "lease_get": lambda task: store.get_by_lease(key_of(task)),
+            "strict_put": lambda task: strict.put(key_of(task), VALUE),
+            "record": lambda task: store.place(key_of(task), ORDER),
+            "strict_record": lambda task: strict.place(key_of(task), ORDER),
+            "one_group": lambda _: transfer(0, 0),
+            "pairs": lambda task: transfer(2 * task, 2 * task + 1),
             "hold": hold,
         }
 

@@ -13,7 +13,7 @@ from typing import Literal, TypeAlias
 import attrs
 
 from benchmarks.child import Child
-from benchmarks.objects.process import BATCH_KEYS
+from benchmarks.objects.process import BATCH_KEYS, PAIRS
 from benchmarks.objects.systems import Peer, Trioraft, call_all
 from benchmarks.throughput import MANY_GROUPS, Clients, Throughput
 
@@ -23,6 +23,8 @@ _SETTLE_SECONDS_PER_WAITER = 0.0005
 _WARM_UP_HOLDS = 3
 _POLL_SECONDS = 0.05
 _IDLE_SECONDS, _IDLE_TICKS, _IDLE_TRIES = 0.25, 5, 120
+_WRITES = {"get": "put", "store_get": "store_put", "lease_get": "store_put"}
+"""For each operation that reads, the one that writes its keys."""
 
 
 @attrs.frozen
@@ -30,7 +32,7 @@ class Calls:
     """Calls per second, or their median latency in milliseconds. Each task has its own key."""
 
     caller: Literal["leader", "asyncio"]
-    operation: Literal["put", "get", "put_many", "hold"]
+    operation: str
     tasks: int
     figure: Literal["per_second", "p50_ms"] = "per_second"
 
@@ -39,11 +41,22 @@ class Calls:
             caller = system.leader()
         if self.caller == "asyncio":
             caller = system.asyncio_client
-        # One call per task warms up the connection, and writes the keys that "get" reads.
-        first = "put" if self.operation == "get" else self.operation
+        # One call per task warms up the connection.
+        first = _WRITES.get(self.operation, self.operation)
         caller.call("measure", operation=first, tasks=self.tasks, seconds=0)
         result = caller.call("measure", operation=self.operation, tasks=self.tasks, seconds=seconds)
         return result[self.figure] * (BATCH_KEYS if self.operation == "put_many" else 1)
+
+
+@attrs.frozen
+class Transactions:
+    """Transactions of two steps per second, all in one group or each task in its own pair."""
+
+    operation: Literal["one_group", "pairs"]
+
+    def __call__(self, system: Trioraft, seconds: float) -> float:
+        system.spread_counters()
+        return Calls("asyncio", self.operation, PAIRS)(system, seconds)
 
 
 @contextmanager
@@ -158,4 +171,4 @@ class Proposals:
         return figures.per_second
 
 
-Load: TypeAlias = Calls | WithWaiters | WatchDelay | Snapshot | Proposals
+Load: TypeAlias = Calls | Transactions | WithWaiters | WatchDelay | Snapshot | Proposals

@@ -8,7 +8,7 @@ import json
 import logging
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import cache
 from typing import Any
 
@@ -18,8 +18,9 @@ from kv_node.paths import typed_path
 
 import trioraft
 from benchmarks.node import GC_THRESHOLDS, read_requests
+from benchmarks.objects.classes import Store, StrictStore
 from benchmarks.objects.timing import VALUE, Operation, Timing, key_of
-from trioraft.objects import Lock, Map, Queue
+from trioraft.objects import Counter, Lock, Map, Queue
 
 BATCH_KEYS = 100
 _FILL_KEYS = 5_000
@@ -47,8 +48,18 @@ class FillableMap(Map):
                 self._items[key] = value, self._version, math.inf
 
 
-MAP, QUEUE, LOCK, LARGE_MAP = 1, 2, 3, 4
-CLASSES = {MAP: Map, QUEUE: Queue, LOCK: Lock, LARGE_MAP: FillableMap}
+MAP, QUEUE, LOCK, LARGE_MAP, STORE, STRICT_STORE = range(1, 7)
+CLASSES = {
+    MAP: Map,
+    QUEUE: Queue,
+    LOCK: Lock,
+    LARGE_MAP: FillableMap,
+    STORE: Store,
+    STRICT_STORE: StrictStore,
+}
+PAIRS = 16
+COUNTERS = range(100, 100 + 2 * PAIRS)
+"""The groups for transactions."""
 
 
 class Waiters:
@@ -144,15 +155,19 @@ class Member(Waiters):
         super().__init__(manager.open, nursery)
         self._manager = manager
 
-    async def lead(self, node_id: int) -> None:
-        """Move the leadership of all groups to this node, whose id is `node_id`."""
-        for group in map(self._manager.get_group, CLASSES):
+    async def lead(self, node_id: int, groups: Iterable[int] = CLASSES) -> None:
+        """Move the leadership of groups to this node, whose id is `node_id`."""
+        for group in map(self._manager.get_group, groups):
             while await group.wait_leader() != node_id:
                 try:
                     await group.transfer_leadership(node_id)
                 except trioraft.RaftError:
                     await trio.sleep(_RETRY_SECONDS)
             await group.read_barrier()
+
+    async def add_counters(self) -> None:
+        for group in COUNTERS:
+            await self._manager.add_group(group, Counter(), members={1, 2, 3})
 
     async def measure(self, operation: str, tasks: int, seconds: float) -> dict[str, float]:
         """Run a timed load."""
@@ -227,7 +242,8 @@ async def run_node(given: argparse.Namespace) -> None:
         trio.open_nursery() as nursery,
     ):
         for group, kind in CLASSES.items():
-            await manager.add_group(group, kind(), members=set(addresses))
+            config = trioraft.GroupConfig(lease_reads=True) if group == STORE else None
+            await manager.add_group(group, kind(), members=set(addresses), config=config)
         await serve(Member(manager, nursery), nursery)
 
 

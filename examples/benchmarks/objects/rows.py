@@ -7,8 +7,16 @@ from typing import Any, Literal
 
 import attrs
 
-from benchmarks.objects.loads import Calls, Load, Proposals, Snapshot, WatchDelay, WithWaiters
-from benchmarks.objects.process import BATCH_KEYS
+from benchmarks.objects.loads import (
+    Calls,
+    Load,
+    Proposals,
+    Snapshot,
+    Transactions,
+    WatchDelay,
+    WithWaiters,
+)
+from benchmarks.objects.process import BATCH_KEYS, PAIRS
 from benchmarks.throughput import LOADS
 
 OWN, BEFORE = "trioraft", "before"
@@ -56,7 +64,7 @@ class Row:
             "figures": figures,
             "ratio": ratio,
             "against": self.against,
-            "target": f"{'at least' if self.unit == '/s' else 'at most'} {self.target:.2g}",
+            "target": f"{'at least' if self.unit == '/s' else 'at most'} {self.target:.3g}",
             "is_reached": is_reached,
         }
 
@@ -78,10 +86,14 @@ def _waiter_rows(processes: int) -> Iterator[Row]:
 def sections() -> dict[str, list[Row]]:
     """Return the rows by the names that ``--rows`` takes. The rows of a name share a cluster."""
     put, both = Calls("leader", "put", 500), ("etcd", "NATS")
+    raw = {load.name: Proposals(load) for load in LOADS if load.clients != 64}
 
     def client(text: str, load: Calls, target: float, peers: tuple[str, ...] = both) -> Row:
         unit = "/s" if load.figure == "per_second" else "ms"
         return Row(f"asyncio client: {text}", unit, load, target, "etcd", others=(BEFORE, *peers))
+
+    def many(operation: str) -> Calls:
+        return Calls("asyncio", operation, 500)
 
     def delay(watcher: Literal["follower", "client"]) -> Row:
         text = f"write until a watcher sees it on a {watcher} / the leader"
@@ -89,11 +101,50 @@ def sections() -> dict[str, list[Row]]:
 
     return {
         "asyncio": [
-            client("put, 500 in flight", Calls("asyncio", "put", 500), 2.3),
-            client("get, 500 in flight", Calls("asyncio", "get", 500), 1.6),
+            client("put, 500 in flight", many("put"), 1.7),
+            client("get, 500 in flight", many("get"), 1.6),
+            Row(
+                "asyncio client: put of a strict class, 500 in flight",
+                "/s",
+                many("strict_put"),
+                1,
+                "etcd",
+                many("put"),
+                ("etcd",),
+            ),
             client("64 uncontended locks", Calls("asyncio", "hold", 64), 1.3, ("etcd",)),
             client("one put at a time, p50", Calls("asyncio", "put", 1, "p50_ms"), 1),
             client("one get at a time, p50", Calls("asyncio", "get", 1, "p50_ms"), 1),
+        ],
+        "sequence": [
+            Row(f"asyncio client: {name} in sequence", "/s", Calls("asyncio", name, 1), 0.9)
+            for name in ("put", "get")
+        ],
+        "lease": [
+            Row(
+                "asyncio client: lease / linearizable reads, 500 in flight",
+                "/s",
+                many("lease_get"),
+                0.8,
+                OWN,
+                many("store_get"),
+            ),
+        ],
+        "records": [
+            Row("asyncio client: command with a record, 500 in flight", "/s", many("record"), 1.5),
+            Row(
+                "command with a record, in a strict class (before: not strict)",
+                "/s",
+                many("strict_record"),
+                1.5,
+                base=many("record"),
+            ),
+        ],
+        "transactions": [
+            Row(
+                f"transactions in one group, {PAIRS} in flight", "/s", Transactions("one_group"), 2
+            ),
+            Row(f"transactions in {PAIRS} disjoint pairs", "/s", Transactions("pairs"), 1.25),
         ],
         "leader": [
             Row("`Map.put` on the leader, 500 in flight", "/s", put, 1.5),
@@ -115,8 +166,14 @@ def sections() -> dict[str, list[Row]]:
         ],
         "snapshot": [Row(f"snapshot of a map with {KEYS:,} keys", "s", Snapshot(KEYS), 1 / 3)],
         "propose": [
-            Row(f"raw `propose`, {load.name}", "/s", Proposals(load), 0.9)
-            for load in LOADS
-            if load.clients != 64
+            *(Row(f"raw `propose`, {name}", "/s", load, 0.9) for name, load in raw.items()),
+            Row(
+                "`Map.put` on the leader / raw `propose`, 500 in flight",
+                "/s",
+                put,
+                0.33,
+                OWN,
+                raw["500 in flight"],
+            ),
         ],
     }

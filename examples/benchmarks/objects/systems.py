@@ -12,6 +12,7 @@ from typing import Any
 from launcher.ports import free_ports
 
 from benchmarks.child import Child, NodeDirectory
+from benchmarks.objects.process import COUNTERS
 from benchmarks.servers import HOST, Etcd, Nats
 from benchmarks.throughput import MANY_GROUPS
 
@@ -77,7 +78,7 @@ class Peer(System):
 
 
 class Trioraft(System):
-    """Three nodes and their clients. Node 1 leads all groups."""
+    """Three nodes and their clients. Node 1 leads all groups but the counters."""
 
     def __init__(self, ending: ExitStack, data_dir: Path, library: Path | None) -> None:
         """
@@ -87,6 +88,7 @@ class Trioraft(System):
         super().__init__(ending, data_dir)
         self._library = library
         self._clients: list[Child] = []
+        self._has_counters = False
         self.keys = 0
         """The size of the large map."""
 
@@ -114,6 +116,14 @@ class Trioraft(System):
         self.nodes[0].call("lead", node_id=1)
         return self.nodes[0]
 
+    def spread_counters(self) -> None:
+        """Create the counters if necessary, and give the two of each pair different leaders."""
+        if not self._has_counters:
+            call_all(self.nodes, "add_counters")
+            self._has_counters = True
+        for first, node in enumerate(self.nodes):
+            node.call("lead", node_id=first + 1, groups=[*COUNTERS[first::3]])
+
     def clients(self, count: int) -> list[Child]:
         """Return `count` connected Trio clients, each in its own process."""
         self.leader()
@@ -130,11 +140,12 @@ class Trioraft(System):
 
     @cached_property
     def raw_nodes(self) -> list[Child]:
-        """The nodes of the ``throughput`` scenario, which replace `nodes` for raw proposals."""
+        """The nodes of the ``throughput`` scenario: a second cluster, for raw proposals."""
+        ports = free_ports(3)
         return [
             self._own(
                 NodeDirectory(
-                    number, self._ports, self._data_dir, MANY_GROUPS, library=self._library
+                    number, ports, self._data_dir, MANY_GROUPS, library=self._library
                 ).start()
             )
             for number in (1, 2, 3)
