@@ -159,12 +159,12 @@ async def test_steps_are_decoded_ahead_and_each_run_has_its_own_arguments():
         items = [Item(number) for number in range(20_000)]
         locked = await world.lock(step(first.store, items), step(second.report, 0))
         waiting = world.start(world.client.atomically, step(first.report), step(first.report, 0))
-        with spying((_methods, "decode_value"), (_body, "unpack_finished")) as seen:
+        with spying((_methods, "decode_value"), (_body, "unpack_argument")) as seen:
             await world.unlock(locked, waiting)
             await restart(world, table := Table())  # runs the trial again, without a caller
             await eventually(lambda: len(table.log) == 3)
         assert table.log[0] == (19_999, True)
-        assert seen == {"decode_value": False, "unpack_finished": False}
+        assert seen == {"decode_value": False, "unpack_argument": False}
 
 
 async def test_repeated_steps_do_not_count_in_the_comparison_of_a_replay(monkeypatch):

@@ -45,8 +45,9 @@ from .values import (
     pack_finished,
     pack_numbers,
     pack_typed,
+    try_pack,
     unpack,
-    unpack_finished,
+    unpack_argument,
     unpack_typed,
     with_advice,
 )
@@ -346,6 +347,8 @@ class Body:
             raise with_advice(error, "annotate the parameter") from None
         try:
             if level >= FINISHED_LEVEL:
+                if (packed := try_pack(value, converter, origin)) is not None:
+                    return [FINISHED, packed]
                 check_type(value, converter, path)
                 # The constructor has to make what cannot be packed, and any aliases.
                 with suppress(WireError):
@@ -413,7 +416,7 @@ class Body:
             return unpack(packed)
         converter, path = self.annotations.converter(name, level), f"{self.name}(): {name}"
         if is_finished(packed):
-            return unpack_finished(packed[1], converter, path)
+            return unpack_argument(packed[1], converter, path)
         return unpack_typed(packed[1], converter, path, purpose=purpose)
 
     def unpack_ahead(self, arguments: dict[str, Any]) -> dict[str, Any]:

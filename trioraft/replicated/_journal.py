@@ -26,7 +26,16 @@ from ..group import Postponed, is_large
 from ..wire import encode_value
 from ._journaled import SEPARATING, Changes, has_constant_keys
 from ._state import pack_attributes, read_attributes, write_attributes
-from .values import IMMUTABLE, Copier, SortedDict, StateDict, attribute_converter
+from .values import (
+    IMMUTABLE,
+    STORED_DEPTH_MAX,
+    Copier,
+    SortedDict,
+    StateDict,
+    attribute_converter,
+    is_known_to_fit,
+    pack,
+)
 
 if TYPE_CHECKING:
     from ._body import Body
@@ -244,7 +253,14 @@ def _annotations_differ(kind: type, name: str, other: str) -> bool:
 
 def check_storable(kind: type, name: str, value: Any) -> None:
     """Raise `WireError` unless a snapshot can hold an attribute's value, or these of its items."""
-    packed = pack_attributes({name: value}, kind)[name]
+    try:
+        packed = pack(value, name, STORED_DEPTH_MAX)
+    except WireError:
+        packed = None
+    if packed is None:  # outside `except`, for a clean traceback
+        if is_known_to_fit(value, attribute_converter(kind, name)):
+            return
+        packed = pack_attributes({name: value}, kind)[name]
     try:
         encode_value(packed)
     except WireError as error:

@@ -33,6 +33,11 @@ from ._columns import (
     header as header,
     unpack_items as unpack_items,
 )
+from ._compiled import (
+    is_known_to_fit as is_known_to_fit,
+    try_pack as try_pack,
+    unpack_argument as unpack_argument,
+)
 from ._conforming import (
     check_type as check_type,
     conform as conform,
@@ -54,7 +59,6 @@ from ._finished import (
     pack_finished as pack_finished,
     pack_result as pack_result,
     state_packer as state_packer,
-    unpack_finished as unpack_finished,
     unpack_result as unpack_result,
     unpack_state as unpack_state,
 )

@@ -16,6 +16,7 @@ from functools import cached_property, lru_cache, partial
 from typing import Any, Final
 
 from ._annotated import place_of
+from ._compiled import is_known_to_fit
 from ._conversion import (
     Alias,
     Anything,
@@ -45,6 +46,8 @@ def conform(value: Any, converter: Converter, path: str) -> Any:
         WireError: a part is neither of its type nor in its plain form, or a validator rejects it.
             The message starts with its path.
     """
+    if type(value) not in _PLAIN and is_known_to_fit(value, converter):
+        return value
     try:
         return _either(converter).decode(value, 0, _walk())
     except MisfitError as misfit:
@@ -60,6 +63,8 @@ def check_type(value: Any, converter: Converter, path: str) -> None:
     Raises:
         WireError: it is not. The message starts with the path of the part that is wrong.
     """
+    if is_known_to_fit(value, converter):
+        return
     try:
         converter.encode(value, 0, _walk())
     except MisfitError as misfit:

@@ -20,12 +20,12 @@ from typing import Any, Final
 from ..._errors import WireError
 from ._aliases import Origin, needs_constructor
 from ._annotated import Place, place_of
-from ._conversion import ANYTHING, Converter, Instance, MisfitError, Root, converter_for
+from ._conversion import ANYTHING, Converter, Field, Instance, MisfitError, Root, converter_for
 from ._conversion._converter import Walk, sort_key
 from ._freezing import IMMUTABLE
 from ._instances import Trusting
 from ._limits import DEPTH_MAX, FINISHED_LEVEL, STORED_DEPTH_MAX
-from ._typed import Packer, UnknownError, Unpacker, detail_converter
+from ._typed import Packer, UnknownError, Unpacker, detail_converter, packed_default
 from ._values import UNCHANGING
 
 _INFERRED: Final = "$inferred"
@@ -43,6 +43,11 @@ def pack_finished(
     packed = _FinishedPacker(depth_max).pack_at(value, place_of(converter), path)
     check_aliases(value, converter, path, origin)
     return packed
+
+
+def finished_default(field: Field) -> tuple[Any, str]:
+    """Return the `packed_default` of a field in a finished value."""
+    return packed_default(field, _FinishedPacker, False, False)
 
 
 def check_aliases(value: Any, converter: Converter, path: str, origin: Origin) -> None:

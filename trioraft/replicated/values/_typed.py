@@ -242,7 +242,7 @@ class Packer:
 
     def _is_default(self, packed: Any, field: Field) -> bool:
         kind: Any = type(self)
-        default, text = _packed_default(field, kind, self._is_argument, self._is_digest)
+        default, text = packed_default(field, kind, self._is_argument, self._is_digest)
         # NB: the text tells 1 from True and 1.0. A NaN is never a default.
         return bool(packed == default) and repr(packed) == text
 
@@ -292,7 +292,8 @@ def detail_converter(record: Instance, name: str) -> Converter:
 
 
 @lru_cache(maxsize=4096)
-def _packed_default(field: Field, kind: Any, is_argument: bool, is_digest: bool) -> tuple[Any, str]:
+def packed_default(field: Field, kind: Any, is_argument: bool, is_digest: bool) -> tuple[Any, str]:
+    """Return the default of a field as a class of `Packer` packs it, and the `repr` of that."""
     packer = kind(STORED_DEPTH_MAX, is_argument=is_argument, is_digest=is_digest, level=0)
     try:
         packed = packer.pack_at(field.default and field.default(), place_of(field.converter), "")
