@@ -45,6 +45,12 @@ _ASK_SECONDS: Final = 3.0
 _REGISTER_SECONDS: Final = 10.0
 _PAUSE: Final = 0.5
 
+_REUSE_SECONDS: Final = 0.005
+"""How long a report is reused, per pending move. A report costs a plan and a survey of all groups,
+so at a fixed rate their total cost would be quadratic. A move takes longer than this, so the end is
+not reported late.
+"""
+
 
 class Decommissioner:
     """One node's part in a decommission or a rebalance that a caller follows."""
@@ -53,6 +59,8 @@ class Decommissioner:
         self._parts, self._config = parts, config
         self._deleting = dict[NodeId, tuple[int, float]]()
         """Per decommissioned node, how many replicas it has yet to delete, and since when."""
+        self._reports = dict[NodeId | None, tuple[Progress, object, float]]()
+        """The latest report per node, or None for a rebalance, with its inputs and its expiry."""
 
     async def begin(self, node_id: NodeId, force: bool) -> None:
         """Mark a node as decommissioned, unless some group could not leave it."""
@@ -109,6 +117,8 @@ class Decommissioner:
         """
         directory = await self._read_directory()
         _check_known(directory, node_id)
+        if (report := self._recall(node_id, directory)) is not None:
+            return report
         moves = await self._moves_off(directory, node_id)
         if node_id not in directory.decommissioned:
             raise PlacementError(f"the decommission of node {node_id} was cancelled")
@@ -124,11 +134,15 @@ class Decommissioner:
             pending = f"node {node_id} is handing over its vote in the group directory"
         elif node_id in live and self._is_deleting(directory, node_id):
             pending = f"node {node_id} is deleting its former replicas"
-        return _progress(pending, obstacle, blocked.values(), directory.decommissioned[node_id])
+        report = _progress(pending, obstacle, blocked.values(), directory.decommissioned[node_id])
+        self._remember(node_id, directory, report, len(moves) - len(blocked))
+        return report
 
     async def rebalance_progress(self) -> Progress:
         """Report what is left of the current rebalance."""
         directory, live = await self._read_directory(), self._parts.directory.live()
+        if (report := self._recall(None, directory)) is not None:
+            return report
         moves = remaining_moves(
             directory, live, directory.leaving, is_balancing=directory.is_balancing
         )
@@ -137,7 +151,29 @@ class Decommissioner:
         pending = _describe_pending(moves)
         if pending and len(moves) >= MOVES_MAX:
             pending = f"at least {pending}"
-        return _progress(pending, obstacle, blocked, False)
+        report = _progress(pending, obstacle, blocked, False)
+        self._remember(None, directory, report, len(moves) - len(blocked))
+        return report
+
+    def _remember(
+        self, subject: NodeId | None, directory: Directory, report: Progress, moves: int
+    ) -> None:
+        """Keep a report on which its follower only continues to wait."""
+        if report["pending"] and not report["obstacle"]:
+            expiry = trio.current_time() + _REUSE_SECONDS * moves
+            self._reports[subject] = report, self._inputs(directory), expiry
+
+    def _recall(self, subject: NodeId | None, directory: Directory) -> Progress | None:
+        if subject in self._reports:
+            report, inputs, expiry = self._reports[subject]
+            if trio.current_time() < expiry and inputs == self._inputs(directory):
+                return report
+            del self._reports[subject]
+        return None
+
+    def _inputs(self, directory: Directory) -> object:
+        marks = [*directory.leaving], {**directory.decommissioned}
+        return self._parts.directory.live(), directory.is_balancing, marks
 
     async def check_released(self, node_id: NodeId, *, force: bool) -> None:
         """Raise `ConfigError` unless placement no longer needs a node.

@@ -6,17 +6,17 @@ checked only the voter sets that this order produces.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from itertools import groupby
 from typing import Final
 
 import trio
 
 from ..._errors import PlacementError, name_nodes
-from ..._types import GroupId, NodeId
+from ..._types import DIRECTORY, GroupId, NodeId
 from ...client import PlannedMove
 from ...group import RaftGroup
-from ._directory import ZONES_VERSION, Directory
+from ._directory import ZONES_VERSION, Directory, joiners
 
 _CHECKS: Final = 20
 _CHECK_INTERVAL: Final = 0.1
@@ -47,8 +47,23 @@ def first_moves(
     return taken
 
 
-async def start_moves(
+def _are_nodes_busy(
     directory: Directory, moves: Iterable[PlannedMove], live: Collection[NodeId]
+) -> bool:
+    """Return whether every move must wait for one of its nodes, whatever its group.
+
+    That is the usual state of a long plan, which is checked after each entry of the directory.
+    """
+    if any(each not in live for change in directory.changing.values() for each in joiners(change)):
+        return False  # its replacement may overtake the move in flight
+    return all(
+        directory.must_wait(DIRECTORY, out, into, is_silent=out not in live)  # never `changing`
+        for out, into in {(move.out, move.into) for move in moves}
+    )
+
+
+async def start_moves(
+    directory: Directory, moves: Sequence[PlannedMove], live: Collection[NodeId]
 ) -> list[PlannedMove]:
     """Start the moves that can run now, and return those that must wait.
 
@@ -56,7 +71,11 @@ async def start_moves(
     """
     waiting, held, dropped = list[PlannedMove](), set[GroupId](), set[GroupId]()
     can_grow = directory.version_in_use >= ZONES_VERSION
+    position, has_changed = 0, True
     for step in _steps(directory, moves) if can_grow else ([move] for move in moves):
+        if has_changed and _are_nodes_busy(directory, moves[position:], live):
+            return waiting + [move for move in moves[position:] if move.group not in dropped]
+        position, has_changed = position + len(step), False
         group_id, out, into = step[0].group, step[0].out, step[0].into
         is_surplus = into is None and directory.surplus(group_id) > 0
         is_silent = out is not None and out not in live and not is_surplus
@@ -77,6 +96,8 @@ async def start_moves(
             else directory.grow(group_id, [move.into for move in step if move.into is not None])
         ):
             dropped.add(group_id)
+        else:
+            has_changed = True
     return waiting
 
 

@@ -24,6 +24,8 @@ Every step is idempotent, so a restarted node or a new leader simply resumes the
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, cast
 
 import trio
@@ -47,7 +49,7 @@ from ...sessions import Waiter
 from ...wire import RequestKind
 from .._config import PlacementConfig
 from .._parts import NodeParts
-from ._directory import DIRECTORY_CLASS, Change, Directory, GroupRow, Mark
+from ._directory import DIRECTORY_CLASS, Change, Directory, GroupRow, Mark, joiners
 from ._directory_leader import DirectoryLeader
 from ._incarnation import directory_key
 from ._labels import Labels
@@ -85,6 +87,8 @@ class Reconciler:
         """What cancels the task, and the lock that it holds while it runs."""
         self._in_flight = set[GroupId]()
         """Groups whose membership this node is currently changing."""
+        self._reported = dict[GroupId, Mark]()
+        """The reported items of `Directory.todo` that the local replica may still list."""
 
     async def start(self, nursery: trio.Nursery) -> None:
         """Open the local directory replica, creating it if needed, and start the task in `nursery`.
@@ -285,7 +289,9 @@ class Reconciler:
         """
         directory = self._local.directory
         done = dict[GroupId, Mark]()
-        items = list(directory.todo.get(self._me, {}).items())
+        todo = directory.todo.get(self._me, {})
+        self._reported = dict(self._reported.items() & todo.items())
+        items = [item for item in todo.items() if item[0] not in self._reported]
         for start in range(0, len(items), _AT_ONCE):
             async with trio.open_nursery() as nursery:
                 for group_id, mark in items[start : start + _AT_ONCE]:
@@ -299,11 +305,12 @@ class Reconciler:
             if not row["has_begun"]:
                 self._campaign(group_id, row)
             is_taken = group_id in self._in_flight or group_id in self._parts.repairs.releasing
-            if not is_taken and self._leads(group_id):
+            if not is_taken and self._may_lead(group_id):
                 self._in_flight.add(group_id)
                 cast(trio.Nursery, self._nursery).start_soon(self._settle, group_id, row, change)
         if done:
             await directory.report(self._me, done, {})
+            self._reported |= done
         return is_busy
 
     async def _reconcile_replica(
@@ -396,8 +403,8 @@ class Reconciler:
 
     # --- a group's leader -------------------------------------------------------------------------
 
-    def _leads(self, group_id: GroupId) -> bool:
-        """Return whether this node leads a group.
+    def _may_lead(self, group_id: GroupId) -> bool:
+        """Return whether this node leads a group, or its replica is running and knows no leader.
 
         Opens the group if needed, since an unopened group may have no leader anywhere.
         """
@@ -407,7 +414,20 @@ class Reconciler:
                 group = self._replicas.get(group_id)
             except Exception as error:  # noqa: BLE001  # user code: fail only this group
                 self._log_failure(f"group {group_id}", error)
-        return group is not None and group.is_leader
+        if group is None or group.failure is not None:
+            return False
+        return group.is_leader or group.leader is None
+
+    async def _wait_elected(self, group: RaftGroup, row: GroupRow) -> bool:
+        """Wait a while for a group's election, and return whether this node has won it."""
+        driver = driver_of(group)
+        if row["has_begun"]:  # after a restart, a move may be what opens the group
+            driver.requests.seek_leader()
+        with trio.move_on_after(self._election_timeout):
+            async for each in driver.leadership.changes():
+                if each.leader is not None:
+                    break
+        return group.is_leader
 
     def _campaign(self, group_id: GroupId, row: GroupRow) -> None:
         """Have one node campaign as soon as a majority has bootstrapped a new group.
@@ -427,13 +447,19 @@ class Reconciler:
             group.inbox.put_completion(Campaign())
 
     async def _settle(self, group_id: GroupId, row: GroupRow, change: Change) -> None:
-        """Change the membership of a group that this node leads to the desired one."""
+        """Change the membership of a group to the desired one, if this node leads it."""
         directory, mark, out = self._local.directory, change["mark"], change["out"]
         try:
+            group = self._replicas.get(group_id)
+            if not group.is_leader and (
+                not await self._wait_elected(group, row)
+                or directory.changing.get(group_id) != change
+                or group_id in self._parts.repairs.releasing
+            ):
+                return
             if change["is_silent"] and out is not None and self._peers.is_live(out):
                 await directory.take_back(group_id, mark)
                 return
-            group = self._replicas.get(group_id)
             await driver_of(group).requests.wait_barrier()  # confirm that the group is available
             if not row["has_begun"]:
                 await self._choose_version(group, row["class_name"])
@@ -441,14 +467,27 @@ class Reconciler:
             if former := {*change["anew"]} - {self._me}:
                 rest = {*row["nodes"]} - former or group.status().voters - former
                 await group.change_membership(voters=rest)
+            # An append that arrives before the replica exists is resent only after a timeout.
+            await self._wait_briefly(
+                lambda: all(group_id not in directory.todo.get(n, ()) for n in joiners(change))
+            )
             await check_remaining(group, row["nodes"], self._me)
             await group.change_membership(voters=row["nodes"])
             await directory.report(self._me, {}, {group_id: mark})
+            # Until the local replica has applied the report, the work would be repeated.
+            await self._wait_briefly(lambda: directory.changing.get(group_id) != change)
         except RaftError as error:
             if group_id in directory.groups:
                 self._log_failure(f"group {group_id}", error)
         finally:
             self._in_flight.discard(group_id)
+
+    async def _wait_briefly(self, is_done: Callable[[], bool]) -> None:
+        """Wait for a state of the local directory replica that only saves time or work."""
+        group = cast(RaftGroup, self._local.group)
+        with trio.move_on_after(self._election_timeout / 2), suppress(RaftError):
+            while not is_done():
+                await group.wait_applied(applied_index(group) + 1)
 
     async def _choose_version(self, group: RaftGroup, class_name: str) -> None:
         """Bring a new group to the newest version that every node with its class has, because the
