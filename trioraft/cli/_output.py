@@ -52,8 +52,11 @@ class _Progress:
     _width = 0
 
     def __call__(self, path: str, bytes_read: int) -> None:
+        self.show(f"{size(bytes_read)} read; {path}")
+
+    def show(self, text: str) -> None:
         if sys.stderr.isatty():
-            text = f"{size(bytes_read)} read; {printable(path)}"[-100:]
+            text = printable(text)[-100:]
             sys.stderr.write("\r" + text.ljust(self._width))
             sys.stderr.flush()
             self._width = len(text)

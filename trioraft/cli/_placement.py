@@ -21,6 +21,7 @@ from ._output import (
     listed,
     print_error,
     print_stderr,
+    progress,
     table,
 )
 
@@ -80,7 +81,7 @@ async def decommission(options: Namespace) -> int:
             " --cancel undoes that"
         )
     poll = partial(_call, options, "decommission-progress", node_id)
-    left = await follow_moves(poll, None if options.json else print_stderr)
+    left = await follow_moves(poll, progress.show if options.json else print_stderr)
     lines = [f"left behind: {describe_blocked([move])}" for move in left]
     lines.append(
         f"node {node_id} may be stopped. Once it is down, run: trioraft forget-node {node_id}"

@@ -31,7 +31,8 @@ from ._survey import Survey
 
 _STAGGER: Final = 0.25
 """Seconds after which the next group is requested, although a node has not responded yet. Without
-that, groups that lack a majority would add up their timeouts.
+that, groups that lack a majority would add up their timeouts. After a small group there is no such
+wait: its time goes into round trips, syncs and perhaps an election, which can all overlap.
 """
 _AT_ONCE: Final = 32
 
@@ -92,6 +93,10 @@ class Copier:
         self._survey, self._file, self._stale = survey, file, stale
         self._scope = scope
         self._writing = trio.Lock()
+        self._was_small = False
+        """Whether the latest snapshot that a node offered fits into one chunk."""
+        self._expected = set[GroupId]()
+        """The groups that the progress line counts."""
         self._unable = defaultdict[GroupId, set[NodeId]](set)
         """The replicas that failed in a way that a retry would not change."""
         self.copies = {copy.key.group_id: copy for copy in file.copies.values()}
@@ -114,6 +119,7 @@ class Copier:
             NotAllowedError: the client lacks the right.
         """
         pending, begun = sorted(group_ids), self._file.begun
+        self._expected.update(pending, self.copies, self.deferred)
         if begun is not None and begun.key.group_id in pending:  # any other group would discard it
             pending.remove(begun.key.group_id)
             await self._from_any(begun.key.group_id, self._stale, self._store, resumes=True)
@@ -127,6 +133,9 @@ class Copier:
         async with open_tasks() as tasks:
             for group_id in pending:
                 await slots.acquire()
+                if self._was_small:
+                    tasks.start_soon(copy_one, group_id, trio.Event())
+                    continue
                 async with self._writing:  # request nothing while a large group is arriving
                     tasks.start_soon(copy_one, group_id, done := trio.Event())
                 with trio.move_on_after(_STAGGER):
@@ -135,6 +144,7 @@ class Copier:
     async def discard(self, group_ids: Collection[GroupId]) -> None:
         """Forget the copies of groups that will be copied again."""
         self.deferred.update(group_ids)
+        self._expected.update(group_ids, self.copies)
         for group_id in group_ids:
             self.copies.pop(group_id, None)
         await self._file.drop_last(group_ids)
@@ -166,6 +176,7 @@ class Copier:
         return error or TransportError("away", None, "no reachable node has a replica of it")
 
     async def _store(self, offer: _Offer) -> None:
+        self._was_small = offer.copy.snapshot_bytes <= PIECE_BYTES
         if self.defers and offer.copy.has_exchange:
             self.deferred.add(offer.copy.key.group_id)
             await trio.lowlevel.checkpoint()
@@ -182,8 +193,10 @@ class Copier:
                 await _local(file.begin_group(copy))
             async for data in offer.pieces:
                 await _local(file.add_piece(data))
-                total = size(copy.snapshot_bytes)
-                progress(f"of {total} of group {copy.key.group_id}", file.begun_bytes)
+                progress.show(
+                    f"copying group {len(self.copies) + 1:,} of {len(self._expected):,}:"
+                    f" {size(file.begun_bytes)} of {size(copy.snapshot_bytes)}"
+                )
             if not file.has_valid_snapshot:
                 # Two replicas may encode one state differently, so a resumed copy can be a mix.
                 await _local(file.begin_group(copy))

@@ -29,6 +29,7 @@ import trio
 from ..._errors import RaftError
 from ..._tasks import open_tasks
 from ..._types import GroupId, NodeId
+from .._output import progress
 from ._copier import Copier, Pin
 from ._survey import Survey
 
@@ -144,6 +145,7 @@ class Cut:
         async def ask(group_id: GroupId) -> None:
             if (response := await self._copier.ask(group_id, method, *more)) is not None:
                 responses[group_id] = response
+                progress.show(f"taking a consistent cut: {len(responses):,} of {len(group_ids):,}")
             elif failed is None:
                 raise self._failure(group_id)
             else:

@@ -73,6 +73,8 @@ class PartFile:
     begun_at: int
     """The file offset at which that copy starts."""
     check: _SnapshotCheck
+    _unwritten: bytes = b""
+    """The end of the incomplete copy. It joins the next write, so a small group takes only one."""
 
     @classmethod
     async def open(cls, target: Path) -> PartFile:
@@ -118,11 +120,14 @@ class PartFile:
         """Start a group's copy, discarding an incomplete one."""
         await self._drop_group()
         self.begun, self.check = copy, _SnapshotCheck(copy)
-        self.begun_at = await trio.to_thread.run_sync(self.file.tell)
-        await self._write(self.writer.begin_group(copy))
+        self.begun_at = self.file.tell()
+        self._unwritten = self.writer.begin_group(copy)
 
     async def add_piece(self, data: bytes) -> None:
-        await self._write(self.writer.add_piece(data))
+        if self.begun is not None and self.check.size + len(data) == self.begun.snapshot_bytes:
+            self._unwritten += self.writer.add_piece(data)
+        else:
+            await self._write(self.writer.add_piece(data))
         self.check.feed(data)
 
     @property
@@ -152,15 +157,16 @@ class PartFile:
             await trio.to_thread.run_sync(self.file.seek, 0)
             found = await trio.to_thread.run_sync(_read_usable, self.file, self.path)
             self.reader, self.copies, self.check = found
-            self.writer, self.begun = self.reader.continued(), None
+            self.writer, self.begun, self._unwritten = self.reader.continued(), None, b""
 
     async def _drop_group(self) -> None:
         if self.begun is not None:
-            self.begun = None
+            self.begun, self._unwritten = None, b""
             self.reader.drop_group()  # the writer shares this state
             await self._cut(self.begun_at)
 
     async def _write(self, data: bytes) -> None:
+        data, self._unwritten = self._unwritten + data, b""
         try:
             await trio.to_thread.run_sync(_write, self.file, data)
         except OSError as error:

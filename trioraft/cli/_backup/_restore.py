@@ -12,6 +12,7 @@ import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
+from itertools import count
 from typing import Final
 
 import attrs
@@ -37,7 +38,7 @@ from ...storage import (
 )
 from ...wire import BackupPart, GroupCopied, GroupCopy, check_cluster_id
 from .._names import ids_of
-from .._output import RefusedError, listed, nodes
+from .._output import RefusedError, listed, nodes, progress
 from .._recover import node_of
 from ._contents import BackupFile, Contents, open_parts
 from ._part_file import PIECE_BYTES
@@ -133,12 +134,15 @@ async def make_cluster(
         filled.append(base_dir)
         me, storage = node_ids[base_dir], kind(StorageConfig(base_dir=base_dir), disk)
         mine = {each for each, found in configurations.items() if me in found.members_by_id}
+        total = len(mine - {DIRECTORY})
+        numbers = count(1)
 
         async def take(file: BackupFile, copy: GroupCopy, parts: AsyncIterator[BackupPart]) -> None:
             group_id = copy.key.group_id
             is_wanted = group_id in mine and group_id != DIRECTORY
             if is_wanted and contents.sources[group_id] is file and file.copies[group_id] == copy:
                 mine.remove(group_id)  # a copy may be followed by an equal one
+                progress.show(f"node {me}: restoring group {next(numbers):,} of {total:,}")
                 await create(storage, me, copy, parts)
 
         async with at_work(storage, me, new_id):
