@@ -9,6 +9,7 @@ Each scenario is a module in ``benchmarks/``:
 - ``years``: disk use, restart and catch-up after millions of proposals;
 - ``groups``: pauses at log rollover, and restart time, with thousands of groups on one node;
 - ``scale``: elections, idle cost and fairness with thousands of groups on three nodes;
+- ``named``: create, restart, backup and decommission with thousands of named groups;
 - ``snapshot``: speed, memory and event loop lag while a large snapshot is transferred;
 - ``tls``: throughput with and without TLS;
 - ``quic``: throughput, latency and a snapshot transfer over QUIC and over TCP;

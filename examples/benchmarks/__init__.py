@@ -1,8 +1,8 @@
 """The benchmarks behind ``bench.py``.
 
 - Scenarios: ``throughput`` with ``reads``, ``years``, ``groups``, ``scale``, ``snapshot``, ``tls``,
-  ``quic``, ``clients``, ``objects``, ``transactions`` and ``variants``. ``peers`` compares other
-  systems, and ``page`` updates docs/performance.md.
+  ``quic``, ``clients``, ``objects``, ``named``, ``transactions`` and ``variants``. ``peers``
+  compares other systems, and ``page`` updates docs/performance.md.
 - Measured processes, which ``child`` and ``nodes`` start: ``node`` (with ``load``, ``probe``,
   ``optimizations`` and ``state_machines``), ``remote_clients``, ``baseline``, ``servers``,
   ``pysyncobj_node`` and ``hashicorp.go``.

@@ -16,6 +16,7 @@ from rich.table import Table
 from benchmarks import peers, reads, scale, throughput
 from benchmarks.clients import run_clients
 from benchmarks.groups import run_groups
+from benchmarks.named import add_sizes, run_named
 from benchmarks.objects import scenario as objects
 from benchmarks.objects.rows import sections
 from benchmarks.page import PARTS, Page
@@ -32,6 +33,7 @@ SCENARIOS = (
     "years",
     "groups",
     "scale",
+    "named",
     "snapshot",
     "tls",
     "quic",
@@ -104,6 +106,7 @@ def parse_arguments(arguments: Sequence[str] | None = None) -> argparse.Namespac
         default=10_000,
         help="number of groups in groups and scale (default %(default)s)",
     )
+    add_sizes(parser)
     parser.add_argument(
         "--bytes",
         type=int,
@@ -148,6 +151,8 @@ def run(given: argparse.Namespace, data_dir: Path) -> dict[str, Any]:
             return run_groups(given.groups, data_dir)
         case "scale":
             return scale.run_scale(given.groups, given.seconds, data_dir)
+        case "named":
+            return run_named(given.sizes, data_dir)
         case "snapshot":
             return run_snapshot(given.bytes, data_dir)
         case "tls":
