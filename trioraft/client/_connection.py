@@ -304,8 +304,11 @@ class Connection:
         *Cancellation:* asks the node to cancel the call, which may still complete.
         """
         waiter = Waiter()
-        async with self._request(method, arguments, 0, waiter):
+        number = await self._request(method, arguments, 0, waiter)
+        try:
             return await waiter.wait()
+        finally:
+            self.cancel(number)
 
     @asynccontextmanager
     async def stream(self, method: str, *arguments: Any) -> AsyncIterator[Parts]:
@@ -318,8 +321,11 @@ class Connection:
             RaftError: see `call`. Errors other than `TransportError` are raised by the iteration.
         """
         parts = Parts(self._link)
-        async with self._request(method, arguments, _WINDOW, parts) as parts.number:
+        parts.number = await self._request(method, arguments, _WINDOW, parts)
+        try:
             yield parts
+        finally:
+            self.cancel(parts.number)
 
     async def ask(self, group: GroupKey, kind: RequestKind, payload: bytes, reply: Reply) -> int:
         """Send a request to a group, and return its number. The response goes to `reply`.
@@ -358,11 +364,10 @@ class Connection:
         """The number of requests sent so far."""
         return self._newest
 
-    @asynccontextmanager
     async def _request(
         self, method: str, arguments: tuple[Any, ...], window: int, reply: Reply
-    ) -> AsyncIterator[int]:
-        """Send a request, and cancel it if the block exits before the response arrives."""
+    ) -> int:
+        """Send a request, and return its number."""
         await trio.lowlevel.checkpoint_if_cancelled()
         data = None
         if are_large(arguments, {}):
@@ -374,11 +379,7 @@ class Connection:
             self._send(Request(self._newest + 1, method, arguments, window), reply)
         else:
             self._send(EncodedRequest(self._newest + 1, data), reply)
-        number = self._newest
-        try:
-            yield number
-        finally:
-            self.cancel(number)
+        return self._newest
 
     def _send(self, request: Request | EncodedRequest | Ask, reply: Reply) -> None:
         """Assign the next request number, and queue the request."""

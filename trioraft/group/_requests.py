@@ -410,6 +410,24 @@ class Requests:
                 return value
         return await self._read_at_leader(query)
 
+    def can_read_now(self, level: ReadLevel, after: Index) -> bool:
+        """Whether a read needs neither a message nor a wait. A stale one must reflect `after`."""
+        queries = self._applier.queries
+        if level == "lease":
+            is_leased = self._has_leases and self._holds_lease
+            return is_leased and queries.may_answer(self._core.commit_index)
+        return level == "stale" and queries.may_answer(after)
+
+    def read_now(self, query: Any, level: ReadLevel) -> tuple[Any, Index] | None:
+        """Like `read_here`, right after `can_read_now`. None means that `read` is needed anyway."""
+        try:
+            value = self._applier.queries.answer(query)
+        except Postponed:
+            return None
+        if level == "lease" and not self._holds_lease:  # as in `_read_by_lease`
+            return None
+        return value, self._applier.applied_index
+
     @property
     def _holds_lease(self) -> bool:
         # A clock that stops while the host sleeps would keep a lease valid beyond its end.

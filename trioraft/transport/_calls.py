@@ -4,8 +4,8 @@
 request cannot interrupt a frame. The client sends pings, and each end closes a connection that is
 silent for its `read_timeout`.
 
-`InboundCalls` is the node's end. An `Ask` goes straight to its group; every other request gets a
-task.
+`InboundCalls` is the node's end. An `Ask` goes straight to its group. Any other request gets a
+task, unless the service has a `call_now` method that returns its result.
 
 - Clients cannot crowd out peers. They have separate connection slots, and their in-flight requests
   are bounded by count and size. One client may use a quarter of each limit.
@@ -207,11 +207,16 @@ class CallLink:
         """Bytes queued or being written."""
         return self._size
 
+    @property
+    def has_room(self) -> bool:
+        """Whether the queue has capacity, and no task is waiting for it."""
+        return self._size < _QUEUE_BYTES and not self._lock.locked()
+
     async def wait_room(self) -> None:
         """Wait, in FIFO order, until the queue has capacity or the connection has ended. Not a
         checkpoint if there is capacity.
         """
-        if self._size < _QUEUE_BYTES and not self._lock.locked():
+        if self._size < _QUEUE_BYTES and not self._lock.locked():  # `has_room`, inlined
             return
         async with self._lock:
             while self._size >= _QUEUE_BYTES and self.end is None:
@@ -401,6 +406,7 @@ class InboundCalls:
         """
         self._share = share
         self._link, self._caller, self._service = link, caller, service
+        self._call_now = getattr(service, "call_now", None)
         self._node_id, self._config, self._repeats = node_id, config, repeats
         self._total, self._own = total, Load()
         self._total_waits, self._own_waits = total_waits or Load(), Load()
@@ -542,6 +548,10 @@ class InboundCalls:
         if reason is not None:
             self._link.put(encode_call(Failure(request.number, BusyError(reason))))
             return
+        # NB: a task waits for capacity in the queue before it responds.
+        if self._link.has_room and (frame := self._answer_now(request)) is not None:
+            self._link.put(frame)
+            return
         in_flight = self._in_flight[request.number] = _InFlight(request.window, 0, is_wait)
         self._count(in_flight, 1, size)
         nursery.start_soon(self._execute, request, in_flight)
@@ -600,17 +610,33 @@ class InboundCalls:
         send = partial(self._send_part, number, in_flight) if request.window else None
         try:
             value = await self._service.call(self._caller, method, request.arguments, send)
-            frame = encode_call(Answer(number, value))
-            self._check_size(frame, f"the result of {method!r}")
-            self._check_buffers(frame)
-            return frame
-        except RaftError as error:
-            failure = error
+            return self._encode_result(request, value)
         except Exception as error:  # noqa: BLE001  # the fault of one request must not end others
+            return self._encode_failure(request, error)
+
+    def _answer_now(self, request: Request) -> bytes | None:
+        """Like `_answer`, without the cost of a task. Return None if the request needs one."""
+        if self._call_now is None or request.window:
+            return None
+        try:
+            value = self._call_now(self._caller, request.method, request.arguments)
+            return None if value is None else self._encode_result(request, value)
+        except Exception as error:  # noqa: BLE001  # as in `_answer`
+            return self._encode_failure(request, error)
+
+    def _encode_result(self, request: Request, value: Any) -> bytes:
+        frame = encode_call(Answer(request.number, value))
+        self._check_size(frame, f"the result of {request.method!r}")
+        self._check_buffers(frame)
+        return frame
+
+    def _encode_failure(self, request: Request, error: Exception) -> bytes:
+        if not isinstance(error, RaftError):
+            method = request.method
             text = f"{method!r} has failed on node {self._node_id}"
             self._repeats.log(logger, logging.ERROR, f"call {method}", "%s", text, exc_info=error)
-            failure = RaftError(f"{text} (see its log for the traceback): {explain(error)}")
-        return encode_call(Failure(number, failure))
+            error = RaftError(f"{text} (see its log for the traceback): {explain(error)}")
+        return encode_call(Failure(request.number, error))
 
     def _check_size(self, frame: bytes, what: str) -> None:
         size, limit = len(frame) - FRAME_HEADER_SIZE, self._link.frame_bytes_max

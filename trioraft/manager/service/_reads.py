@@ -42,6 +42,27 @@ async def read(
     return [found.value, found.applied_index]
 
 
+def read_now(
+    parts: NodeParts, group_id: GroupId, question: Any, level: ReadLevel, after: Index = 0
+) -> list[Any] | None:
+    """Like `read`, on a running replica that need not wait. Otherwise return None."""
+    if type(group_id) is not int or type(after) is not int or after < 0:
+        return None  # `read` reports it
+    driver = parts.hosting.running.get(group_id)
+    if driver is None or not driver.requests.can_read_now(level, after):
+        return None
+    group = replica_of(parts, group_id)
+    parts.duplicates.check_confirmed(group)
+    machine = object_of(group)
+    if calls_of(machine).checks_arguments:
+        if is_large([question]):
+            return None
+        question = convert_question(machine, question)
+    if (found := driver.requests.read_now(question, level)) is None:
+        return None
+    return [found[0], found[1] if level == "stale" else 0]
+
+
 async def _converted(group: RaftGroup, question: Any) -> Any:
     machine = object_of(group)
     if not calls_of(machine).checks_arguments:

@@ -47,7 +47,7 @@ from ...wire import Ask, RequestKind
 from .._calling import Relay
 from .._config import Right, Rights
 from .._operations import Operations
-from . import _plans
+from . import _plans, _reads
 from ._access import Access, covers
 from ._arguments import check_running, object_of, recreated_error, replica_of
 from ._converter import RequestConverter
@@ -148,6 +148,19 @@ class NodeService:
         if method == "tail" and caller.name is not None and self._access.is_restricted(caller.name):
             return [_plans.without_other_groups(row, arguments[0]) for row in await result]
         return await result if inspect.isawaitable(result) else result
+
+    def call_now(self, caller: Caller, method: str, arguments: Sequence[Any]) -> list[Any] | None:
+        """Like `call`, for a read that need not wait. None means that `call` is needed."""
+        if method != "read" or len(arguments) not in (3, 4):
+            return None
+        self._check_identity()
+        if caller.node_id is not None:
+            self._parts.join_requests.check_member(caller.node_id)
+        self._permitted(caller, method, arguments)
+        group_id, question, *rest = arguments
+        if caller.name is not None:
+            question = _plans.own_question(caller.name, question)
+        return _reads.read_now(self._parts, group_id, question, *rest)
 
     def _check_identity(self) -> None:
         """Raise if this process is not the member that it claims to be."""
