@@ -35,6 +35,8 @@ that, groups that lack a majority would add up their timeouts. After a small gro
 wait: its time goes into round trips, syncs and perhaps an election, which can all overlap.
 """
 _AT_ONCE: Final = 32
+_SMALL_AT_ONCE: Final = 8
+"""How many overlap in that way. Any of them may turn out to need a large snapshot."""
 
 _SNAPSHOT_SECONDS: Final = 3600.0
 """The longest wait for a replica to catch up and take its snapshot."""
@@ -124,15 +126,21 @@ class Copier:
             pending.remove(begun.key.group_id)
             await self._from_any(begun.key.group_id, self._stale, self._store, resumes=True)
         slots = trio.Semaphore(_AT_ONCE)
+        finished = trio.lowlevel.ParkingLot()
 
         async def copy_one(group_id: GroupId, done: trio.Event) -> None:
             await self._from_any(group_id, self._stale, self._store)
             slots.release()
+            finished.unpark_all()
             done.set()
 
         async with open_tasks() as tasks:
             for group_id in pending:
                 await slots.acquire()
+                if self._was_small:
+                    with trio.move_on_after(_STAGGER):
+                        while _AT_ONCE - slots.value > _SMALL_AT_ONCE:
+                            await finished.park()
                 if self._was_small:
                     tasks.start_soon(copy_one, group_id, trio.Event())
                     continue
