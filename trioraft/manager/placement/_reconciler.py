@@ -471,6 +471,9 @@ class Reconciler:
             await self._wait_briefly(
                 lambda: all(group_id not in directory.todo.get(n, ()) for n in joiners(change))
             )
+            is_current = directory.changing.get(group_id) == change
+            if not is_current or group_id in self._parts.repairs.releasing:
+                return
             await check_remaining(group, row["nodes"], self._me)
             await group.change_membership(voters=row["nodes"])
             await directory.report(self._me, {}, {group_id: mark})
