@@ -180,6 +180,7 @@ async def test_a_restore_onto_other_nodes(
             assert on_disk == list(group.nodes)
         if len(ids) == 6:
             assert {row["load"] for row in directory.nodes.values()} == {3}
+        await trio.sleep(3)  # peers confirm their replicas
         for manager in new.managers.values():
             kinds = [each["kind"] for each in node_report(manager)["problems"]]
             assert kinds == (["too-few-replicas"] if len(ids) < 3 else [])
