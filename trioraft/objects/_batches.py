@@ -62,8 +62,8 @@ def check_prefix(prefix: object) -> None:
     """Check the prefix of a deletion. An empty one, as from an unset variable, matches all keys."""
     if type(prefix) is not str or not prefix:
         raise ConfigError(
-            f"the prefix to delete must be a non-empty string, not {repr_of(prefix)}: to remove all"
-            " keys, delete the group"
+            f"the prefix must be a non-empty string, not {repr_of(prefix)}: an empty one"
+            " would match all keys"
         )
 
 

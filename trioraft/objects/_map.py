@@ -236,7 +236,7 @@ class Map(WithQuota, Generic[V]):
         if type(value) is not int:
             raise ConfigError(
                 f"cannot increment key {repr_of(key)}, whose value is not an integer: put an"
-                " integer, or delete the key"
+                " integer there, or use another key"
             )
         total: Any = value + amount
         if abs(total) > COUNT_MAX:
