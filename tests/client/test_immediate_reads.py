@@ -80,7 +80,8 @@ async def test_results_rights_and_errors_are_those_of_a_task(
     }
     async with leased() as (_, leader, _):
         service = NodeService(leader.up._operations, clients)
-        for arguments in ([1, SHARE, "lease"], [1, SHARE, "stale", 1]):
+        unknown = [1, ["missing", {}], "lease"]  # its error is encoded in the result
+        for arguments in ([1, SHARE, "lease"], [1, SHARE, "stale", 1], unknown):
             reader = Caller("test", "reader")
             expected = await service.call(reader, "read", arguments, None)
             assert service.call_now(reader, "read", arguments) == expected
@@ -88,7 +89,6 @@ async def test_results_rights_and_errors_are_those_of_a_task(
             (Caller("test", "writer"), SHARE, NotAllowedError),
             (Caller("test", "other"), SHARE, NotAllowedError),
             (Caller("test", None, 9), SHARE, RaftError),
-            (ANYONE, ["missing", {}], RaftError),
             (ANYONE, 7, RaftError),
         ]:
             with pytest.raises(kind) as slow:
