@@ -14,6 +14,7 @@ from tests.manager.cluster import eventually
 from tests.manager.placement.test_placement import Jobs, directory_of, placing
 from tests.manager.test_duplicates import problems
 from tests.manager.test_fence import lose_disks
+from trioraft._types import DIRECTORY
 from trioraft.manager import why_not_ready
 
 
@@ -103,3 +104,15 @@ async def test_a_copy_does_not_serve_a_group_of_one_before_it_is_rejected(
         await site.start([1])  # without its peers, the original serves after a timeout
         async with site.connect([address_of(1)]) as client:
             assert (await client.open(site.ids["solo"], Journal).add(4)) == [1, 2, 3, 4]
+
+
+async def test_a_learner_notices_that_the_directory_has_lost_its_majority(
+    virtual_time: None,
+) -> None:
+    async with placing(4) as cluster:
+        await trio.sleep(15)
+        status = cluster.nodes[4].up.get_group(DIRECTORY).status()
+        assert status.learners == {4}
+        await lose_disks(cluster, *status.voters)
+        await trio.sleep(10)
+        assert "the group directory has no majority" in problems(cluster, 4)["lost-disk"]

@@ -104,7 +104,9 @@ def _groups_on(parts: NodeParts, empty: Sequence[NodeId]) -> tuple[list[str], li
     if parts.directory.group is None:
         return stranded, gone
     status = parts.directory.group.status()
-    if status.leader is None and 2 * len(status.voters & lost) >= len(status.voters) > 0:
+    # A learner never campaigns, so it keeps naming a leader that is gone.
+    has_leader = status.leader is not None and parts.peers.is_live(status.leader)
+    if not has_leader and 2 * len(status.voters & lost) >= len(status.voters) > 0:
         stranded.append("the group directory")
     for _, group in sorted(parts.census.lost.items()):
         if lost.issuperset(group.nodes):
