@@ -32,6 +32,8 @@ NOT_OPERATIONS = {
     "trioraft.serve_manager",
     # For method bodies only.
     *("Replicated.context", "ReplicatedDatabase.db"),
+    # Only raises, with a pointer to `hold`. test_block_habits.py tests that.
+    "Lease.__aenter__",
     # The library's side of an iterator.
     *("Changes.put", "Changes.stop", "Tail.take_ready"),
 }
