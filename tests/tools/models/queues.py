@@ -146,18 +146,12 @@ class Workload:
 
     async def produce(self, process: Process) -> None:
         rng = process.rng
-
-        async def add() -> None:
+        while not self.world.is_calm:
             put = rng.choice((process.object.put, process.object.put_new))
             id, delay = str(rng.randrange(40)), rng.choice((0.0, 0.0, 2 * rng.random()))
             with trio.move_on_after(rng.choice((0.005, 3.0, 3.0, 3.0))):
                 await put(rng.randrange(1000), delay, id)
                 self.acknowledged.add(id)
-
-        while not self.world.is_calm:
-            async with trio.open_nursery() as nursery:
-                for _ in range(rng.choice((1, 1, 1, 4))):
-                    nursery.start_soon(add)
             await trio.sleep(rng.choice((0.0, 3 * rng.random())))
 
     async def work(self, process: Process) -> None:
@@ -207,6 +201,4 @@ async def run(seed: int, make: Callable[[], Any] | None = None) -> Counter[str]:
             model.totals, jobs=len(model.finished), deliveries=len(workload.started)
         )
         world.totals["dead letters"] += len(model.dead)
-        sizes = Counter(entry.index for entry in world.cluster.history.applied.values())
-        world.totals["batches"] += sum(size > 1 for size in sizes.values())
     return world.totals
