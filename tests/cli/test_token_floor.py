@@ -346,3 +346,29 @@ def test_a_bad_floor_is_rejected(tmp_path: Path, text: str) -> None:
 
 def test_the_level_entry_is_the_session_tables() -> None:
     assert encode_level(2) == RAISE_LEVEL
+
+
+class StrictTickets(Tickets, strict=True):
+    pass
+
+
+@pytest.mark.parametrize(("floor", "least"), [(50, 2**32), (5000, 5000)])
+def test_a_recovery_keeps_batches_and_raises_the_call_number(
+    tmp_path: Path, floor: int, least: int
+) -> None:
+    async def before(manager: trioraft.MultiRaftManager) -> list[int]:
+        await machine(manager).take()
+        async with trio.open_nursery() as nursery:
+            for _ in range(100):
+                nursery.start_soon(machine(manager).take)
+        assert await manager.get_group(1).read_barrier() < 50
+        return await machine(manager).read()
+
+    async def after(manager: trioraft.MultiRaftManager) -> None:
+        await reopen(manager, [StrictTickets])
+        assert await machine(manager).read() == taken
+        assert least < await machine(manager).take() < least + 200
+
+    taken = with_partner(tmp_path / "home", [StrictTickets], before)
+    recover(tmp_path / "home", "--token-floor", str(floor))
+    alone(tmp_path / "home", after)

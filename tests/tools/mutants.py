@@ -844,6 +844,20 @@ MUTANTS: Final = (
         "if holder is not None and Holder(*holder).stamp == stamp:",
         "if holder is not None:",
     ),
+    Mutant(
+        "batch-shares-an-index",
+        "the jobs of one batch get the same id, so all but one are lost",
+        "replicated/_replicated.py",
+        "calls.number = index = max(before + 1, index)",
+        "calls.number = index",
+    ),
+    Mutant(
+        "snapshot-forgets-the-call-number",
+        "fencing tokens and job ids repeat after a restart",
+        "replicated/_replicated.py",
+        "= header.number, 0",
+        "= 0, 0",
+    ),
 )
 
 

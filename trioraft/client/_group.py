@@ -55,7 +55,18 @@ from ..replicated import (
     in_thread_if_long,
     pack_anywhere,
 )
-from ..sessions import LoopGuard, QueryWaiter, Session, Waiter, encode_open
+from ..sessions import (
+    BATCH,
+    Batch,
+    Batcher,
+    LoopGuard,
+    QueryWaiter,
+    Session,
+    Token,
+    Waiter,
+    encode_open,
+    may_share,
+)
 from ..wire import RequestKind, encode_value
 from ._contacts import RelayedLink
 from ._locate import locate
@@ -157,6 +168,9 @@ class RemoteGroup:
         self._ahead = trio.current_time() - time.perf_counter()
         """The initial offset of Trio's clock. If a mock clock jumps ahead, `time` jumps too."""
         self._calls = 0
+        self._batch_bytes = self._query_batch_bytes = 0
+        """The size limits for batches that the route's node has reported, or 0 if it takes none."""
+        self._queries, self._query_numbers = Batcher(self._send_queries), count(1)
         self._has_warned = False
         self._lock_probe: LockProbe | None = None
 
@@ -184,8 +198,16 @@ class RemoteGroup:
         """See `RaftGroup.begin_session`."""
         # The node that receives this request fills in the session limit.
         return Session(
-            0, 1, encode=self._encode, retries=_SessionSender(self), opening=encode_open(1)
+            0,
+            1,
+            encode=self._encode,
+            retries=_SessionSender(self),
+            opening=encode_open(1),
+            batch_bytes=self._batch_limit,
         )
+
+    def _batch_limit(self) -> int:
+        return 0 if self._route is None else self._batch_bytes
 
     async def locate(self, *, is_fresh: bool) -> None:
         """See `ObjectGroup.locate`."""
@@ -260,6 +282,11 @@ class RemoteGroup:
                 payload = await pack_anywhere(lambda args, _: encode_value(args), (*query,), {})
             else:
                 payload = encode_value(query)
+            limit = self._query_batch_bytes if self._calls > 1 and self._route else 0
+            if limit and self._queries.takes(payload, limit) and may_share(query[0]):
+                answer = await self._queries.ask(next(self._query_numbers), payload, limit)
+                if type(answer) is bytes:
+                    return answer
             return await self.ask(await self.find(), _QUERY, payload)
         if level == "lease":
             route = await self.find()
@@ -390,6 +417,11 @@ class RemoteGroup:
             raise
         self._has_warned = False
         return answer
+
+    async def _send_queries(self, calls: Batch, token: Token) -> None:
+        payload = encode_value([BATCH, {"calls": calls}]) if len(calls) > 1 else min(calls.values())
+        route = await self.find()
+        await route.connection.ask(route.key, _QUERY, payload, token)
 
     def _encode(self, command: Call) -> bytes:
         payload = CallCodec().encode(command)
@@ -580,6 +612,9 @@ class RemoteGroup:
             self.key, self._seen, self._seen_before = key, 0, max(self._seen, self._seen_before)
             if self._stub is not None:
                 calls_of(self._stub).caller.forget_group()
+            if "batch_bytes" in info and not info["feature_level"]:
+                # A new group is about to raise its level, and only then takes batches.
+                self._refresh_at = trio.current_time() + _BACKOFF_MAX
         self._check(info)
         self._is_bound = True
         self._members = info["members"]
@@ -617,6 +652,8 @@ class RemoteGroup:
         calls.version = max(calls.version, info["version"])
         calls.level = max(calls.level, info.get("feature_level", 0))
         calls.is_strict |= info.get("is_strict", False)
+        self._batch_bytes = info.get("batch_bytes", 0)
+        self._query_batch_bytes = info.get("query_batch_bytes", 0)
 
     async def member(self) -> Link:
         """Return a link to the local replica, or else to a member that is chosen round-robin."""
@@ -651,6 +688,13 @@ class _SessionSender:
         if self._opened is None:  # the first response is the session id
             self._opened = route.key, answer
         return answer
+
+    async def send(self, payload: bytes, token: Token) -> None:
+        """See `Asking.send`, and `ask` for the errors."""
+        route = await self._group.find()
+        if self._opened is not None and self._opened[0] != route.key:
+            raise SessionExpiredError(self._opened[1])
+        await route.connection.ask(route.key, _SESSION, payload, token)
 
 
 class RemoteTail:

@@ -44,6 +44,7 @@ from ..sessions import (
     Token,
     Waiter,
     command_of,
+    is_batch,
 )
 from ..wire import boundary_in, is_of_renumbering, original
 from ._context import Host
@@ -120,6 +121,7 @@ class Applier:
             "_waiting",
         ),
         *("applied_bytes", "applied_index", "closed_error", "halted", "is_restoring", "level"),
+        "call_bytes",
         *("parking", "queries", "queue", "run_query", "threads", "uses", "views", "walk"),
     )
 
@@ -185,6 +187,8 @@ class Applier:
         self.level = 0
         """The group's feature level as of `applied_index`."""
         machine._trioraft_set_level(0)
+        self.call_bytes = 0
+        """The least that a batched call adds to `applied_bytes`, so that replays stay short."""
         self.applied_bytes = 0
         """The payload bytes applied in this process."""
         self.uses = 0
@@ -453,6 +457,8 @@ class Applier:
         self._slow_reported_until = perf_counter()
         if isinstance(argument, Entry):
             argument = original(argument)
+            if argument.kind is _SESSION and is_batch(argument.payload):
+                return  # `_apply_calls` names the slow ones
             payload = (
                 command_of(argument.payload)
                 if argument.kind is EntryKind.SESSION
@@ -647,6 +653,8 @@ class Applier:
         if entry.kind is _SESSION:
             if is_of_renumbering(entry.payload):
                 return self._apply_renumbering(entry)
+            if is_batch(entry.payload) and self._calls is not None:
+                return self._apply_calls(entry)
             level = self._sessions.level
             result = self._sessions.apply(
                 entry.index, entry.payload, lambda command: self._run_command(entry, command)
@@ -656,10 +664,36 @@ class Applier:
             return result
         return entry.index, None
 
+    def _apply_calls(self, entry: Entry) -> Result:
+        """Apply a batch of calls. An entry cannot be sliced, so a thread finishes a slow one."""
+        calls, commands = self._calls, self._commands
+        now = perf_counter()
+        end = now + SLICE_SECONDS
+
+        def run(command: bytes) -> Result:
+            nonlocal now
+            if now >= end and calls.may_postpone:
+                raise Postponed
+            if not calls.number:
+                calls.begin_numbers(entry.index)
+            result = self._run_command(entry, command)
+            before, now = now, perf_counter()
+            if now - before >= SLOW_SECONDS and calls.may_postpone:
+                code = self._machine._trioraft_code("apply", self._codec.decode(command))
+                self._note_blocked(code, now - before)
+            return result
+
+        try:
+            return self._sessions.apply(entry.index, entry.payload, run)
+        finally:
+            self._commands = commands + 1  # the backlog multiplies `pace` by a number of entries
+
     def _apply_renumbering(self, entry: Entry) -> Result:
         """Apply an entry that a restore or a forced recovery wrote (`wire._renumbering`)."""
         if (logged := original(entry)) is not entry:
             return self._apply(logged)
+        if self._calls is not None and (boundary := boundary_in(entry)):
+            self._calls.skip_numbers(entry.index, boundary)
         end_history = getattr(self._machine, "_trioraft_end_history", None)
         if end_history and (boundary := boundary_in(entry)):
             self.uses += 1
@@ -714,7 +748,10 @@ class Applier:
 
     def _applied(self, entry: Entry, result: Any, error: Exception | None) -> None:
         index = entry.index
-        self.applied_bytes += len(entry.payload)
+        if type(result) is dict and self._calls is not None:  # of a batch
+            self.applied_bytes += max(len(entry.payload), len(result) * self.call_bytes)
+        else:
+            self.applied_bytes += len(entry.payload)
         if self._proposals.waiting:
             self._proposals.answer(index, entry.term, result, error)
         self.applied_index = index  # `_advance`, inlined

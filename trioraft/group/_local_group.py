@@ -16,7 +16,7 @@ from .._errors import (
 )
 from .._types import GroupId, Index, NodeId
 from ..core import GroupConfig
-from ..sessions import LoopGuard, Session, encode_open
+from ..sessions import BATCH_BYTES_MAX, LoopGuard, Session, encode_open
 from ._context import pause
 from ._driver import Driver
 from ._parking import ROUND_SECONDS, Attempt, Parking
@@ -169,7 +169,25 @@ class LocalGroup:
         """Return a session that is opened by its first command."""
         driver = self._driver
         opening = encode_open(driver.config.sessions_max)
-        return Session(0, 1, encode=driver.encode, retries=driver.retries, opening=opening)
+        return Session(
+            0,
+            1,
+            encode=driver.encode,
+            retries=driver.retries,
+            opening=opening,
+            batch_bytes=self.batch_bytes,
+        )
+
+    def batch_bytes(self) -> int:
+        """Return the size limit of the batches that this node proposes, or 0 if it has none."""
+        driver: Any = self._driver
+        # A span belongs to a request, so a traced call needs its own.
+        if driver.host.tracing is not None or not driver.machine._trioraft.may_number:
+            return 0
+        # Slow commands in one entry would look like a stall, and pass the limit of the backlog.
+        if driver.machine.blocking:
+            return 0
+        return min(BATCH_BYTES_MAX, self._driver.config.entry_bytes_max)
 
     async def code_versions(self) -> dict[NodeId, int | None]:
         """Return the newest class version that each member's code supports, or None if unknown."""

@@ -20,7 +20,7 @@ from .._errors import (
 )
 from .._types import NEVER, Millis
 from ..observe import CallsDelayed
-from ..sessions import Waiter
+from ..sessions import Token, Waiter
 from ..wire import RequestKind
 from ._context import Shared, pause
 from ._leadership import LeaderChange, Leadership
@@ -62,6 +62,25 @@ class _Read:
         self.scope.cancel()
 
 
+class _Sent:
+    """The `Token` of a request for which no single task waits."""
+
+    __slots__ = ("_retries", "_token", "begun")
+
+    def __init__(self, retries: Retries, token: Token) -> None:
+        self._retries, self._token, self.begun = retries, token, token.begun
+
+    def succeed(self, result: Any) -> None:
+        self._retries._in_flight.pop(self, None)
+        self._token.succeed(result)
+
+    def fail(self, error: Exception) -> None:
+        asked = self._retries._in_flight.pop(self, None)
+        if asked is not None and isinstance(error, NotLeaderError):
+            self._retries._leadership.refute(asked)
+        self._token.fail(error)
+
+
 class Retries:
     """Retries the requests of one replica across leader changes and overload.
 
@@ -92,7 +111,7 @@ class Retries:
         # Calls in flight whose first attempt failed.
         self._retrying = 0
         # Session entries and reads in flight, with the leadership at the time of sending.
-        self._in_flight: dict[Waiter | _Read, LeaderChange] = {}
+        self._in_flight: dict[Waiter | _Read | _Sent, LeaderChange] = {}
         # When requests that were sent to a former leader are abandoned.
         self._overdue_at: Millis = NEVER
         self._queue: OrderedDict[Waiter, None] = OrderedDict()
@@ -130,6 +149,16 @@ class Retries:
             raise
         finally:
             del self._in_flight[waiter]
+
+    async def send(self, payload: bytes, token: Token) -> None:
+        """See `Asking.send`."""
+        await self._check_leader()
+        sent = _Sent(self, token)
+        self._in_flight[sent] = self._leadership.present
+        try:
+            self._requests.hand_over(_SESSION, payload, sent)
+        except Exception as error:  # noqa: BLE001  # passed to the callers
+            sent.fail(error)
 
     async def _check_leader(self) -> None:
         """Raise NotLeaderError if no leader is reachable. A checkpoint only if it raises."""
@@ -302,7 +331,7 @@ class Retries:
             self.release_all()
         if now >= self._overdue_at and self._can_be_asked:
             self._overdue_at = NEVER
-            for waiter, sent in self._in_flight.items():
+            for waiter, sent in [*self._in_flight.items()]:
                 if sent is not leadership.present:
                     waiter.fail(
                         OutcomeUnknownError(

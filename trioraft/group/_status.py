@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, Self, TypeAlias
 
 import attrs
@@ -19,7 +20,7 @@ from .._machine import Codec
 from .._types import EntryId, GroupId, Index, NodeId, Term
 from ..core import Entry, EntryKind, LoadEntries, Raft, Role
 from ..observe import ReplicaDiffers, ReplicasDisagree
-from ..sessions import LoopGuard, command_of
+from ..sessions import LoopGuard, command_of, decode_batch, is_batch
 from ..wire import original
 from ._applier import Applier
 from ._pending import pending_of
@@ -198,7 +199,9 @@ _PIECE_BYTES: Final = 256 << 10
 
 @attrs.frozen
 class AppliedEntry:
-    """A log entry that this replica has applied."""
+    """A log entry that this replica has applied. An entry with a batch of calls appears once for
+    each call, with the same `index`.
+    """
 
     index: Index
     term: Term
@@ -278,20 +281,25 @@ class Tail:
             entries, _ = log.slice(self._next, _PIECE_BYTES, last - self._next + 1)
         elif self._next > log.start.index:
             entries = await self._log.read(LoadEntries(None, self._next, last, _PIECE_BYTES))
+        described = chain.from_iterable(map(self._describe, entries))
         if self._applier.walkable and any(len(each.payload) > LONG_BYTES for each in entries):
-            describe = partial(list[AppliedEntry], map(self._describe, entries))
-            self._piece.extend(await in_thread(describe))
+            self._piece.extend(await in_thread(partial(list[AppliedEntry], described)))
         elif entries:
-            self._piece.extend(map(self._describe, entries))
+            self._piece.extend(described)
         elif self._next <= log.start.index:
             snapshot = self._core.snapshot
             # A received snapshot is on disk before the state machine has restored it.
             await self._applier.wait_applied(snapshot.index)
             self._piece.append(Reset(snapshot))
 
-    def _describe(self, entry: Entry) -> AppliedEntry:
+    def _describe(self, entry: Entry) -> list[AppliedEntry]:
         logged = original(entry)
         command = command_of(logged.payload) if logged.kind is EntryKind.SESSION else logged.payload
         if logged.kind in (EntryKind.COMMAND, EntryKind.SESSION) and command is not None:
-            return AppliedEntry(entry.index, entry.term, True, self._codec.decode(command))
-        return AppliedEntry(entry.index, entry.term, False)
+            is_shared = logged.kind is EntryKind.SESSION and is_batch(logged.payload)
+            batch = decode_batch(command) if is_shared else None
+            return [
+                AppliedEntry(entry.index, entry.term, True, self._codec.decode(each))
+                for each in (batch.values() if batch else [command])
+            ]
+        return [AppliedEntry(entry.index, entry.term, False)]

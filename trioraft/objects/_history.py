@@ -51,17 +51,14 @@ Summary = tuple[int, tuple[Range, ...], dict[str, int]]
 
 
 def record(store: Map[Any], key: str, value: Any, index: int) -> int:
-    """Add a change by the log entry at `index`, and return its version. Call `trim` afterwards."""
+    """Add a change by the command at `index`, and return its version. Call `trim` afterwards."""
     calls = store._trioraft
     if store._trioraft_floor:
         last, store._version = store._version, store._trioraft_floor - 1
         store._trioraft_floor = 0
         record(store, _GAP, last, index)
     version = store._version = store._version + 1
-    if calls.exchange is not None:
-        # A call that has waited in line has an earlier index. A watch that began since then would
-        # skip its change.
-        index = calls.exchange.applying or index
+    index = calls.log_index(index)  # a new watch compares it with the end of the log
     if calls.level >= LEVEL:
         store._changes[version] = key, value, index
         store._changes_bytes += len(key) + 6 + weigh(value, True)

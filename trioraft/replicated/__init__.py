@@ -42,6 +42,7 @@ Modules:
 - `_caller`: the path from a call to the group, and back.
 - `_large` and `_walks`: keep long walks off the event loop, at the caller and on a replica.
 - `_calls`: the library's state for one object, and running its method bodies.
+- `_batches`: which classes take batches of calls, and batches of queries.
 - `_strict`: how a group becomes strict.
 - `_journal` and `_journaled`: the undo journal of a strict group.
 - `_results`: the encoding of return values and exceptions.
@@ -63,6 +64,7 @@ from ._body import Body as Body
 from ._by_name import call_by_name as call_by_name
 from ._calls import Calls as Calls
 from ._checking import (
+    check_batched as check_batched,
     check_call as check_call,
     check_step as check_step,
     records_fields as records_fields,

@@ -16,6 +16,9 @@ from .._errors import VersionError
 from .._machine import ApplyContext
 from .._types import Index
 from ..group import Postponed, is_large
+from ..sessions import BATCH_LEVEL
+from ..wire import Boundary
+from ._batches import is_built_in
 from ._body import Body
 from ._caller import ObjectCaller, ObjectGroup
 from ._checking import check_exchange
@@ -66,6 +69,12 @@ class Calls:
         """The group's feature level, as of the entry that is being applied."""
         self.is_strict = False
         """Whether a command that raises is undone. It is replicated state."""
+        self.number = 0
+        """The latest *call number*, which commands get as `context.index`. It is replicated state,
+        and 0 while the group still uses log indexes for that.
+        """
+        self.entry_index: Index = 0
+        """In a group with call numbers, the log index of the entry that is being applied."""
         self.journal: Journal | None = None
         """The undo journal, on a replica of a strict group."""
         self.has_history = False
@@ -122,6 +131,27 @@ class Calls:
     def lacks_strictness(self) -> bool:
         """Whether the class is strict, and the group is not."""
         return self._machine._trioraft_is_strict and not self.is_strict
+
+    @property
+    def may_number(self) -> bool:
+        """Whether this node may propose entries that need call numbers. Applying never asks."""
+        if self.level < BATCH_LEVEL:
+            return False
+        is_strict = self.is_strict or (self.lacks_strictness and self.is_new)  # or about to be
+        return is_strict or is_built_in(type(self._machine))
+
+    def begin_numbers(self, index: Index) -> None:
+        """Use call numbers for good, from the entry at `index` on, in which no call has run yet."""
+        self.number, self.entry_index = self.number or index - 1, index
+
+    def skip_numbers(self, index: Index, boundary: Boundary) -> None:
+        """Skip the call numbers that a lost history may have used, at the entry that ends it."""
+        if self.number:
+            self.number, self.entry_index = boundary.skip(self.number), index
+
+    def log_index(self, index: Index) -> Index:
+        """Return the index of the entry that runs the command with this `context.index`."""
+        return self.entry_index or (self.exchange and self.exchange.applying) or index
 
     @overload
     def run(self, body: Body, arguments: dict[str, Any], context: ApplyContext | None) -> bytes: ...
@@ -203,8 +233,7 @@ class Calls:
     def _note_run(self, body: Body, context: ApplyContext, error: Exception | None) -> None:
         """Record how a command ended. Raises `VersionError` if its first run ended otherwise."""
         if self.replay is not None:
-            applying = 0 if self.exchange is None else self.exchange.applying
-            self.replay.note(applying or context.index, context, body.name, error)
+            self.replay.note(self.log_index(context.index), context, body.name, error)
 
     def _answer(self, body: Body, error: Exception, context: ApplyContext | None) -> bytes:
         """Encode an exception as a result, or re-raise it if it is not one."""
@@ -254,8 +283,7 @@ class Calls:
         exchange = self.exchange
         if self.parking is None or (exchange and exchange.transactions.is_trial):
             return
-        # A call from the line has the index of an earlier entry, which is applied already.
-        index = (exchange and exchange.applying) or index
+        index = self.log_index(index)
         if self.journal is not None and self.journal.is_recording:
             self.journal.on_keep.append(partial(self.parking.notify, index, topic, mark))
         else:

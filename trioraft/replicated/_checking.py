@@ -117,6 +117,12 @@ def check_call(
     return call.name.removeprefix(LIBRARY_PREFIX) if method.is_operation else None
 
 
+def check_batched(machine: Replicated, command: bytes) -> None:
+    """Like `check_call`, for a call in a batch. It must be a method that needs no further right."""
+    if _check_command(machine, CallCodec().decode(command)).is_operation:
+        raise ConfigError("an operation cannot be in a batch: send it alone")
+
+
 def _check_upgrade(
     machine: Replicated, call: Call, announced: Callable[[], Mapping[NodeId, int | None]]
 ) -> str | None:

@@ -9,6 +9,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from .._errors import VersionError
+from ..sessions import BATCH
+from ..wire import encode_value
+from ._batches import questions_in
 from ._body import Body
 from ._checking import PREFIX
 from ._fields import first_unused
@@ -110,6 +113,13 @@ def convert_question(machine: Replicated, question: Any) -> Any:
             name == f"{PREFIX}after"
         ):
             return [name, {**outer, "arguments": convert_question(machine, [inner, given])[1]}]
+        case [str(name), dict(given)] if name == BATCH:
+            changed = {
+                number: encode_value(own)
+                for number, each in questions_in(given).items()
+                if (own := convert_question(machine, each)) is not each
+            }
+            return [name, {"calls": given["calls"] | changed}] if changed else question
         case [str(name), dict(given)]:
             call = Call(name, QUERY_STEP, given)
             try:

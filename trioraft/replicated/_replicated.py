@@ -33,6 +33,8 @@ from ..group import (
     is_large,
     refuse_generator,
 )
+from ..sessions import BATCH, Batch
+from ._batches import answer_batch
 from ._body import Body
 from ._by_name import PREPARE, prepare
 from ._bytecode import exchange_users
@@ -240,8 +242,8 @@ class Replicated(StateMachine):
         """The log position and timestamp of the running command.
 
         `index` is unique and increases with each command, so it can serve as a fencing token. In a
-        strict group, it need not be the index of a log entry. `time` is equal on all
-        replicas and never decreases, so it can drive expiry.
+        group that is strict or has had a built-in type, it need not be the index of a log entry.
+        `time` is equal on all replicas and never decreases, so it can drive expiry.
 
         Raises:
             RuntimeError: accessed outside a command body.
@@ -391,8 +393,10 @@ class Replicated(StateMachine):
         """:meta private:"""
         calls, (name, version, arguments) = self._trioraft, command
         method = self._trioraft_methods.get(name)
+        if calls.number:
+            calls.entry_index = context.index
         # The common case avoids the cost of another call.
-        if calls.exchange is None and isinstance(method, Command):
+        elif calls.exchange is None and isinstance(method, Command):
             body = method.bodies.get(version)
             if body is not None and body.takes(arguments):
                 calls.applied_name = name
@@ -403,7 +407,18 @@ class Replicated(StateMachine):
             return apply_entry(self, command, context)
         if calls.exchange is not None and (refusal := calls.exchange.refusal(command)) is not None:
             return refusal
-        return self._trioraft_apply(command, context)
+        if not (before := calls.number):
+            return self._trioraft_apply(command, context)
+        group_id, index, *rest = context
+        calls.number = index = max(before + 1, index)
+        try:
+            return self._trioraft_apply(
+                command, tuple.__new__(ApplyContext, (group_id, index, *rest))
+            )
+        except Postponed as postponed:
+            if postponed.resume is None:  # it starts over, and only on this replica
+                calls.number = before
+            raise
 
     def _trioraft_apply(
         self, command: Call, context: ApplyContext, may_query: bool = False
@@ -435,6 +450,8 @@ class Replicated(StateMachine):
                         raise Postponed
                 method, exchange = self._trioraft_methods.get(name), self._trioraft.exchange
                 if not isinstance(method, Query):
+                    if name == BATCH:
+                        return answer_batch(self, arguments)
                     if name == PREPARE:
                         return prepare(self, arguments)
                     if name.startswith(PREFIX):
@@ -526,7 +543,8 @@ class Replicated(StateMachine):
             return None, 0
         # NB: in this order. A lock ends before its commit runs.
         lock, applying = exchange.transactions.locked(), exchange.applying
-        if lock is None or lock.first > index:
+        # A call number does not tell when the lock began, so that may have been before `index`.
+        if lock is None or (lock.first > index and not self._trioraft.number):
             return None, applying
         return PendingLock(lock.key, lock.coordinator, lock.awaited, lock.time), applying
 
@@ -543,9 +561,9 @@ class Replicated(StateMachine):
         steps = self._trioraft_migrations.steps
         return any(self._trioraft.version < number <= version for number, _ in steps)
 
-    def _trioraft_condition(self, answer: bytes) -> Condition | None:
+    def _trioraft_condition(self, answer: bytes | Batch) -> Condition | None:
         """Return what a query with this outcome waits for, or None if it has a result."""
-        return condition_of(answer)
+        return None if isinstance(answer, dict) else condition_of(answer)  # a batch never waits
 
     def _trioraft_met_lock(self, answer: bytes) -> bool:
         """Whether a query with this outcome did not run, because the object was locked."""
@@ -599,6 +617,7 @@ class Replicated(StateMachine):
         self._trioraft.fields = header.fields
         self._trioraft.version = header.version
         self._trioraft.quota = header.quota
+        self._trioraft.number, self._trioraft.entry_index = header.number, 0
         self._trioraft_replaced()
 
 

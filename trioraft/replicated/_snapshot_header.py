@@ -22,14 +22,16 @@ _EXCHANGE_FORMAT: Final = 4
 """Like format 3, and the records of the exchange follow the header."""
 _FLAGS_FORMAT: Final = 5
 """The group has state of feature level 5. Like format 3, and then whether the records of the
-exchange follow, and whether the group is strict.
+exchange follow, and whether the group is strict. The call number is last, if it is in use.
 """
 _HEADERS: Final[dict[int, list[list[type]]]] = {
     _FIRST_FORMAT: [[]],
     _QUOTA_FORMAT: [[int]],
     _FIELDS_FORMAT: [[int, dict], [NoneType, dict]],
     _EXCHANGE_FORMAT: [[int, dict], [NoneType, dict]],
-    _FLAGS_FORMAT: [[int, dict, bool, bool], [NoneType, dict, bool, bool]],
+    _FLAGS_FORMAT: [
+        [quota, dict, bool, bool, *number] for quota in (int, NoneType) for number in ((), (int,))
+    ],
 }
 """The types that may follow the version in the header, by format."""
 
@@ -45,12 +47,15 @@ class Header(NamedTuple):
     fields: FieldTable
     has_exchange: bool
     is_strict: bool
+    number: int
 
 
 def header_of(calls: Calls) -> list[Any]:
     """Return the header of a snapshot, in the oldest format that can hold it."""
     has_exchange, both = calls.exchange is not None, [calls.quota, calls.fields]
-    if calls.is_strict or (calls.exchange is not None and calls.exchange.has_added_state):
+    if calls.number:
+        form, rest = _FLAGS_FORMAT, [*both, has_exchange, calls.is_strict, calls.number]
+    elif calls.is_strict or (calls.exchange is not None and calls.exchange.has_added_state):
         form, rest = _FLAGS_FORMAT, [*both, has_exchange, calls.is_strict]
     elif has_exchange or calls.fields:
         form, rest = _EXCHANGE_FORMAT if has_exchange else _FIELDS_FORMAT, both
@@ -80,11 +85,12 @@ def read_header(record: Any, kind: type[Replicated]) -> Header:
         )
     if [*map(type, rest)] not in _HEADERS[form]:
         raise WireError(f"the snapshot header does not match its format, {form}")
-    has_exchange, is_strict = rest[2:] or (form == _EXCHANGE_FORMAT, False)
+    has_exchange, is_strict = rest[2:4] or (form == _EXCHANGE_FORMAT, False)
     return Header(
         version,
         quota=rest[0] if rest else None,
         fields=check_table(rest[1]) if form >= _FIELDS_FORMAT else {},
         has_exchange=has_exchange,
         is_strict=is_strict,
+        number=rest[4] if rest[4:] else 0,
     )

@@ -4,11 +4,24 @@ This layer lies below `group` and `client`, because members and remote clients u
 logic. It does no I/O.
 
 - `_session`: the caller's side. `Session` numbers commands, so that retrying them is safe.
+- `_batcher`: lets concurrent calls share a request.
 - `_session_table`: the replicated side, which deduplicates commands and caches their results.
 - `_waiter`: `Token` and `Waiter`, and collections of callers that wait for an entry, an applied
   index or a query.
 """
 
+from ._batcher import (
+    BATCH as BATCH,
+    BATCH_BYTES_MAX as BATCH_BYTES_MAX,
+    BATCH_LEVEL as BATCH_LEVEL,
+    BATCH_RESULT_BYTES as BATCH_RESULT_BYTES,
+    Batch as Batch,
+    Batcher as Batcher,
+    decode_batch as decode_batch,
+    encode_batch as encode_batch,
+    is_valid_batch as is_valid_batch,
+    may_share as may_share,
+)
 from ._session import FINAL_ERRORS as FINAL_ERRORS, Session as Session, check_number as check_number
 from ._session_table import (
     OWNERS_LEVEL as OWNERS_LEVEL,
@@ -21,6 +34,7 @@ from ._session_table import (
     encode_level as encode_level,
     encode_open as encode_open,
     has_owner as has_owner,
+    is_batch as is_batch,
     is_opening as is_opening,
     make_error as make_error,
     rebuild_error as rebuild_error,

@@ -36,8 +36,9 @@ from .._errors import (
     WireError,
     repr_of,
 )
+from ._batcher import Batch, Batcher, encode_batch, may_share
 from ._session_table import ANSWER_BYTES_MAX, ANSWERS_MAX, encode_call, encode_close
-from ._waiter import IndexWaiters, LoopGuard, Waiter
+from ._waiter import IndexWaiters, LoopGuard, Token, Waiter
 
 T = TypeVar("T")
 
@@ -61,6 +62,9 @@ class Asking(Protocol):
     """How a session reaches the leader: through the local replica (`Retries`) or as a client."""
 
     async def ask(self, payload: bytes) -> Any: ...
+
+    async def send(self, payload: bytes, token: Token) -> None:
+        """Like `ask`, but leave the response to `token`. If it raises, it has sent nothing."""
 
     async def retry(self, attempt: Callable[[], Awaitable[T]]) -> T: ...
 
@@ -102,15 +106,18 @@ class Session:
         encode: Callable[[Any], bytes],
         retries: Asking,
         opening: bytes = b"",
+        batch_bytes: Callable[[], int] | None = None,
     ) -> None:
         """
         Args:
             session_id: 0 if the first command should open the session, with the entry `opening`.
+            batch_bytes: for a replicated object, returns the size limit of a batch, or 0 for none.
         """
         self.id = session_id
         """The session's id, which the group never reuses. 0 until the session is open."""
         self._encode, self._retries, self._opening = encode, retries, opening
         self._is_opening = False
+        self._batch_bytes, self._batcher = batch_bytes, Batcher(self._send_batch)
         self._next = next_sequence
         # All commands before this one are finished, except those in `_reproposed`.
         self._oldest = next_sequence
@@ -175,7 +182,7 @@ class Session:
                 self._reproposed.add(sequence)
         self._in_flight.add(sequence)
         try:
-            answer = await self._retries.retry(partial(self._ask_once, sequence, payload))
+            answer = await self._retries.retry(partial(self._ask_once, sequence, command, payload))
             size = len(answer) if type(answer) is bytes else _size(answer)
             if size > self._answer_bytes or self._answer_bytes > _SMALL:
                 self._fit_window(size)
@@ -194,16 +201,32 @@ class Session:
         finally:
             self._end(sequence)
 
-    async def _ask_once(self, sequence: int, command: bytes) -> Any:
+    async def _ask_once(self, sequence: int, command: Any, payload: bytes) -> Any:
         if not self.id or sequence - self._oldest >= self._window:
             await self._wait_for_window(sequence)
+        batcher = self._batcher
         try:
+            limit = self._batch_bytes() if self._batch_bytes and len(self._in_flight) > 1 else 0
+            if limit and not (batcher.takes(payload, limit) and may_share(command.name)):
+                limit = 0
+            if limit or batcher.pending is not None:
+                answer = await batcher.ask(sequence, payload, limit)
+                if type(answer) is bytes:
+                    return answer
+                if answer is None:
+                    self._maybe_logged.add(sequence)
             return await self._retries.ask(
-                encode_call(self.id, sequence, self._acknowledged, command)
+                encode_call(self.id, sequence, self._acknowledged, payload)
             )
         except OutcomeUnknownError:
             self._maybe_logged.add(sequence)
             raise
+
+    def _send_batch(self, calls: Batch, token: Token) -> Awaitable[None]:
+        sequence, command = (0, encode_batch(calls)) if len(calls) > 1 else min(calls.items())
+        return self._retries.send(
+            encode_call(self.id, sequence, self._acknowledged, command), token
+        )
 
     # --- the window -------------------------------------------------------------------------------
 

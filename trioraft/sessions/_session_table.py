@@ -9,6 +9,9 @@ Its entries have these layouts, with little-endian integers:
     level  1 byte 3, 8 bytes: the group's new feature level
     owned  1 byte 4, 2 bytes: length of a client's name, the name, then an open, call or close
 
+From `BATCH_LEVEL` on, a call with sequence 0 is a *batch* of commands with their own numbers.
+Each is deduplicated and cached by itself, so it can be retried alone or in another batch.
+
 Kinds 5 to 7 never reach the table: see `wire._renumbering`.
 
 The table also holds the feature level (`group._levels`), because it is the library's part of the
@@ -54,6 +57,7 @@ from .._errors import (
 from .._machine import StateMachine
 from .._types import Index
 from ..wire import decode_value, encode_value
+from ._batcher import BATCH_LEVEL, BATCH_RESULT_BYTES, Batch, decode_batch
 
 
 def describe_error(declared: tuple[type[Exception], ...], error: Exception) -> list[Any] | None:
@@ -125,6 +129,12 @@ ANSWER_BYTES_MAX: Final = 256 << 10
 
 ANSWER_BYTES_MAX_OF_GROUP: Final = 64 << 20
 """The maximum total size of cached results."""
+
+_HELD_BYTES_MAX: Final = 256 << 20
+"""The maximum total size of the results that did not fit into the responses of their batches."""
+
+_SHORT_BYTES: Final = 2 << 10
+"""A result up to this size is always in the response of its batch."""
 
 _RECORD_BYTES: Final = 64 << 10
 """A snapshot record ends after this many bytes of results, since it is encoded in one piece."""
@@ -213,6 +223,11 @@ def is_opening(payload: bytes) -> bool:
     return payload[0] == _OPENS
 
 
+def is_batch(payload: bytes) -> bool:
+    """Whether a session entry is a call with sequence 0."""
+    return payload.startswith(bytes(8), 9 + _start(payload) if payload[0] == _OWNED else 9)
+
+
 def command_of(payload: bytes) -> bytes | None:
     """Return the command in a session entry, or None if the entry is not a call."""
     start = _start(payload)
@@ -227,6 +242,8 @@ class _Session:
     """Cached results by sequence number."""
     owner: bytes | None = None
     """None if the session was opened below `OWNERS_LEVEL`, so that any caller may use it."""
+    held: dict[int, bytes] = attrs.Factory(dict)
+    """Results that their callers have yet to fetch after a batch. They are not in snapshots."""
 
 
 _NO_SESSIONS: Final = OrderedDict[int, _Session]()
@@ -241,6 +258,9 @@ class SessionTable:
         self._sessions = _NO_SESSIONS
         self._count = 0  # cached results in all sessions
         self._bytes = 0  # their total size
+        self._held_bytes = 0
+        self._unfinished: dict[int, bytes | None] | None = None
+        """The results so far of a batch that `run` has interrupted, and that is applied again."""
         self.level = 0
         """The group's feature level, as of the last entry."""
 
@@ -262,16 +282,55 @@ class SessionTable:
         if session is None or session.owner not in (caller, None):
             return None, SessionExpiredError(session_id)
         self._sessions.move_to_end(session_id)
-        acknowledged = max(acknowledged, sequence - ANSWERS_MAX)
+        command = payload[_CALL.size :]
+        batch = None if sequence or self.level < BATCH_LEVEL else decode_batch(command)
+        acknowledged = max(acknowledged, (max(batch) if batch else sequence) - ANSWERS_MAX)
         if acknowledged > session.acknowledged:
             self._acknowledge(session, acknowledged)
+        if batch:
+            return self._apply_batch(session_id, session, batch, run), None
+        return self._apply_call(session_id, session, sequence, command, run)
+
+    def _apply_batch(
+        self, session_id: int, session: _Session, batch: Batch, run: Callable[[bytes], Result]
+    ) -> dict[int, bytes | None]:
+        """Return the results by sequence number. None tells a caller to ask again."""
+        results = self._unfinished = self._unfinished or {}
+        for sequence, command in batch.items():
+            if sequence not in results:
+                results[sequence] = self._apply_call(session_id, session, sequence, command, run)[0]
+        self._unfinished, room = None, BATCH_RESULT_BYTES
+        for sequence, result in results.items():
+            if result is not None and (size := len(result)) > _SHORT_BYTES:
+                if size <= room or self._held_bytes + size > _HELD_BYTES_MAX:
+                    room -= size
+                else:
+                    session.held[sequence], results[sequence] = result, None
+                    self._held_bytes += size
+        return results
+
+    def _release(self, session: _Session, sequence: int) -> bytes:
+        result = session.held.pop(sequence)
+        self._held_bytes -= len(result)
+        return result
+
+    def _apply_call(
+        self,
+        session_id: int,
+        session: _Session,
+        sequence: int,
+        command: bytes,
+        run: Callable[[bytes], Result],
+    ) -> Result:
         answers = session.answers
         known = answers.get(sequence)
         if known is not None:
+            if sequence in session.held:
+                return self._release(session, sequence), None
             return self._decode(known)
         if sequence <= session.acknowledged:
             return None, SessionExpiredError(session_id, sequence)
-        result = run(payload[_CALL.size :])
+        result = run(command)
         answers[sequence] = answer = self._encode(result)
         self._count += 1
         if self._count > ANSWERS_MAX_OF_GROUP:
@@ -322,6 +381,8 @@ class SessionTable:
             if answer is not None:
                 self._count -= 1
                 self._bytes -= _size(answer)
+                if sequence in session.held:
+                    self._release(session, sequence)
         session.acknowledged = acknowledged
 
     def _evict(self, sessions_max: int) -> None:
@@ -333,6 +394,7 @@ class SessionTable:
         session = self._sessions.pop(session_id, None)
         if session is not None:
             self._count -= len(session.answers)
+            self._held_bytes -= sum(map(len, session.held.values()))
             self._bytes -= sum(map(_size, session.answers.values()))
 
     def _discard_results(self) -> None:

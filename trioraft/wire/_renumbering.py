@@ -51,6 +51,13 @@ class Boundary(NamedTuple):
     may have been overwritten there.
     """
 
+    def skip(self, number: int) -> int:
+        """Return where a call number continues. It runs ahead of the log, so it leaps not only if
+        the index has, but also if it alone has passed the floor.
+        """
+        has_passed = number >= self.start or self.start == self.last + LEAP
+        return number + LEAP if has_passed else number
+
     def encode(self) -> bytes:
         kind = _IS_COMMITTED_BOUNDARY if self.is_committed else _IS_BOUNDARY
         return _BOUNDARY.pack(kind, self.last, self.start)

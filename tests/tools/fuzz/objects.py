@@ -39,7 +39,15 @@ from trioraft import (
 from trioraft.manager.courier import _receiving
 from trioraft.manager.service import _plans
 from trioraft.objects import Counter, Lock, Map, Queue, Set
-from trioraft.replicated import UPGRADE, Call, CallCodec, check_call, check_step, open_answer
+from trioraft.replicated import (
+    UPGRADE,
+    Call,
+    CallCodec,
+    check_batched,
+    check_call,
+    check_step,
+    open_answer,
+)
 from trioraft.replicated._by_name import PREPARE
 from trioraft.replicated._methods import fields_in_code
 from trioraft.replicated._results import is_refusal
@@ -54,6 +62,15 @@ from trioraft.replicated.exchange import (
 from trioraft.replicated.exchange._summary import summarize
 from trioraft.replicated.values._conversion import converter_for
 from trioraft.replicated.values._values import SortedDict, pack
+from trioraft.sessions import (
+    BATCH_LEVEL,
+    SessionTable,
+    decode_batch,
+    encode_batch,
+    encode_level,
+    encode_open,
+)
+from trioraft.sessions._session_table import encode_call
 from trioraft.wire import decode_value, encode_value
 
 from .mutations import mutate, mutate_encoded
@@ -247,6 +264,33 @@ def apply_command(given: Case) -> None:
             except CommandFailedError as error:
                 raise AssertionError(f"the command has corrupted the state: {error}") from None
     replicas.finish()
+
+
+def apply_batch(given: Case) -> None:
+    original, _, payload = given
+    if (batch := decode_batch(payload)) is None:
+        raise RejectedError
+    machine, table, admitted = restored(original), SessionTable(()), {}
+    for sequence, call in batch.items():
+        with suppress(VersionError, BusyError, WireError, ConfigError):
+            check_batched(machine, call)
+            admitted[sequence] = call
+
+    def run(call: bytes) -> tuple[bytes, None]:
+        return machine.apply(CallCodec().decode(call), ApplyContext(1, 1000, 1, 1, 0)), None
+
+    machine._trioraft.begin_numbers(1000)
+    table.apply(1, encode_level(BATCH_LEVEL), run)
+    table.apply(2, encode_open(1), run)
+    entry = encode_call(2, 0, 0, encode_batch(admitted))
+    first = table.apply(1000, entry, run)[0], machine._trioraft.number
+    assert (table.apply(1001, entry, run)[0], machine._trioraft.number) == first, "it ran twice"
+
+
+def _batches_of_calls(cases: list[Case]) -> list[Case]:
+    return [
+        (each, [], encode_batch({1: call, 2: call, 7: later[0]})) for each, later, call in cases
+    ]
 
 
 def _commands(kind: type[Replicated], *calls: tuple[Any, ...]) -> list[Case]:
@@ -489,6 +533,7 @@ TARGETS: Final = {
     "typed-text": Target(TEXTS, read_plain, (WireError,), mutate_last),
     "command": Target(COMMANDS, apply_command, (), mutate_last),
     "built-in-command": Target(BUILT_IN, apply_command, (), mutate_last),
+    "call-batch": Target(_batches_of_calls(BUILT_IN), apply_batch, (), mutate_last),
     "query": Target(QUESTIONS, answer_question, (), mutate),
     "result": Target(_results(), open_result, (WireError, ResultError), mutate_last),
     "message-batch": Target(BATCHES, deliver, (), mutate_last),

@@ -146,12 +146,18 @@ class Workload:
 
     async def produce(self, process: Process) -> None:
         rng = process.rng
-        while not self.world.is_calm:
+
+        async def add() -> None:
             put = rng.choice((process.object.put, process.object.put_new))
             id, delay = str(rng.randrange(40)), rng.choice((0.0, 0.0, 2 * rng.random()))
             with trio.move_on_after(rng.choice((0.005, 3.0, 3.0, 3.0))):
                 await put(rng.randrange(1000), delay, id)
                 self.acknowledged.add(id)
+
+        while not self.world.is_calm:
+            async with trio.open_nursery() as nursery:
+                for _ in range(rng.choice((1, 1, 1, 4))):
+                    nursery.start_soon(add)
             await trio.sleep(rng.choice((0.0, 3 * rng.random())))
 
     async def work(self, process: Process) -> None:
@@ -201,4 +207,6 @@ async def run(seed: int, make: Callable[[], Any] | None = None) -> Counter[str]:
             model.totals, jobs=len(model.finished), deliveries=len(workload.started)
         )
         world.totals["dead letters"] += len(model.dead)
+        sizes = Counter(entry.index for entry in world.cluster.history.applied.values())
+        world.totals["batches"] += sum(size > 1 for size in sizes.values())
     return world.totals

@@ -30,6 +30,7 @@ def test_a_history_fits_the_model(model: str, event: str) -> None:
     totals = run_seed(model, 2 if model == "lock" else 1)  # seed 1 loses messages throughout
     assert totals["faults"]
     assert totals[event]
+    assert model != "queue" or totals["batches"]
 
 
 @pytest.mark.slow

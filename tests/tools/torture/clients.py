@@ -75,6 +75,11 @@ class Client:
     async def sleep(self, seconds: float) -> None:
         await trio.sleep(seconds)
 
+    async def at_once(self, count: int, action: Callable[[], Awaitable[None]]) -> None:
+        async with trio.open_nursery() as nursery:
+            for _ in range(count):
+                nursery.start_soon(action)
+
     @asynccontextmanager
     async def timeout(self, seconds: float) -> AsyncIterator[None]:
         with trio.move_on_after(seconds) as scope:
@@ -105,6 +110,9 @@ class AsyncioClient(Client):
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
+    async def at_once(self, count: int, action: Callable[[], Awaitable[None]]) -> None:
+        await asyncio.gather(*(action() for _ in range(count)))
+
     def timeout(self, seconds: float) -> Any:
         return asyncio.timeout(seconds)
 
@@ -119,6 +127,9 @@ class BlockingClient(Client):
 
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251  # `run_to_end` has no event loop
+
+    async def at_once(self, count: int, action: Callable[[], Awaitable[None]]) -> None:
+        await action()  # a thread makes one call at a time
 
     @asynccontextmanager
     async def timeout(self, seconds: float) -> AsyncIterator[None]:

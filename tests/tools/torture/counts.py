@@ -21,8 +21,11 @@ TTL: Final = SKEW / 2
 class Counts:
     def __init__(self) -> None:
         self.groups = {NAME: Map}
-        self.actions = (self._increment,)
+        self.actions = (self._burst,)
         self._history: list[Attempt] = []
+
+    async def _burst(self, client: Client, rng: random.Random) -> None:
+        await client.at_once(rng.choice((1, 4, 12)), partial(self._increment, client, rng))
 
     async def _increment(self, client: Client, rng: random.Random) -> None:
         self._history.append(attempt := Attempt())
@@ -32,7 +35,9 @@ class Counts:
         counts = client.open(NAME, Map)
         left = await counts.remaining_ttl("hits")
         require(left is None or left <= TTL, "expiry", f"the key has {left} s left")
-        return check_counts(as_of(self._history, backup), await counts.get("hits") or 0)
+        total, entries = await counts.get("hits") or 0, await counts.wait_change(0)
+        saved = Counter({"log entries saved by batches": total - entries})
+        return check_counts(as_of(self._history, backup), total) + saved
 
 
 def check_counts(history: Sequence[Attempt], total: int) -> Counter[str]:

@@ -21,6 +21,7 @@ from .queues import Queues
     [
         (Maps, "map writes by transaction"),
         (Counts, "increments"),
+        (Counts, "log entries saved by batches"),
         (Locks, "lock grants by acquire"),
         (Queues, "jobs finished that came by timer"),
     ],

@@ -373,8 +373,10 @@ class SnapshotTaker:
     def _plan(self) -> None:
         """Compute when the next snapshot is due."""
         config, weight = self._config, self._weight
-        self.due_index = self._last.index + max(config.snapshot_entries, weight // ENTRY_BYTES)
-        self.due_bytes = self._bytes_then + max(config.snapshot_bytes, weight)
+        entries = max(config.snapshot_entries, weight // ENTRY_BYTES)
+        size = max(config.snapshot_bytes, weight)
+        self.due_index, self.due_bytes = self._last.index + entries, self._bytes_then + size
+        self._applier.call_bytes = size // entries  # a batched call counts like an entry
 
     def saved(self, at: EntryId) -> None:
         """Record a new snapshot, taken here or received, from which the next interval counts."""

@@ -117,7 +117,9 @@ class Courier:
 
     async def _tick(self) -> None:
         """Add entries until the line has the indexes that it needs, in ever larger batches."""
-        count, tick = 1, self._replica.encode("tick")
+        calls = calls_of(self._replica.machine)
+        name = "number" if calls.may_number and not calls.lacks_strictness else "tick"
+        count, tick = 1, self._replica.encode(name)
         while await self._replica.inspect(lambda exchange: exchange.needs_tick):
             await self._replica.propose_all([tick] * count)
             count = min(2 * count, BATCH_MAX // 4)

@@ -13,7 +13,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import attrs
 import trio
@@ -26,11 +26,13 @@ from ..._errors import (
     NotAllowedError,
     OutcomeUnknownError,
     UnknownMethodError,
+    VersionError,
+    WireError,
     repr_of,
 )
-from ..._types import DIRECTORY, GroupKey, NodeId
-from ...group import LONG_BYTES, Postponed, RaftGroup, driver_of, in_thread, is_long
-from ...replicated import Replicated, calls_of, check_call
+from ..._types import DIRECTORY, GroupId, GroupKey, NodeId
+from ...group import LONG_BYTES, LocalGroup, Postponed, RaftGroup, driver_of, in_thread, is_long
+from ...replicated import Replicated, calls_of, check_batched, check_call
 from ...replicated.exchange import Handover
 from ...sessions import (
     OWNERS_LEVEL,
@@ -38,7 +40,10 @@ from ...sessions import (
     Waiter,
     check_entry,
     command_of,
+    decode_batch,
+    encode_batch,
     encode_open,
+    is_batch,
     is_opening,
     with_owner,
 )
@@ -84,6 +89,10 @@ def _read_ask(arguments: Sequence[Any]) -> Ask:
         ):
             return Ask(0, GroupKey(group_id, incarnation), RequestKind(kind), payload)
     raise ConfigError("'ask' takes a group id, an incarnation, a request code and a payload")
+
+
+def _batch_bytes(group: RaftGroup) -> int:
+    return cast(LocalGroup, calls_of(object_of(group)).group).batch_bytes()
 
 
 class NodeService:
@@ -147,7 +156,14 @@ class NodeService:
         result = found.run(*given)
         if method == "tail" and caller.name is not None and self._access.is_restricted(caller.name):
             return [_plans.without_other_groups(row, arguments[0]) for row in await result]
-        return await result if inspect.isawaitable(result) else result
+        result = await result if inspect.isawaitable(result) else result
+        is_object = method in ("object", "current-object")
+        return result | self._batch_limits(arguments[0]) if is_object else result
+
+    def _batch_limits(self, group_id: GroupId) -> dict[str, int]:
+        """Return which batches `ask` takes. Queries in a thread must stay cancellable."""
+        limit = _batch_bytes(group := replica_of(self._parts, group_id))
+        return {"batch_bytes": limit, "query_batch_bytes": 0 if group.machine.blocking else limit}
 
     def call_now(self, caller: Caller, method: str, arguments: Sequence[Any]) -> list[Any] | None:
         """Like `call`, for a read that need not wait. None means that `call` is needed."""
@@ -318,7 +334,9 @@ class NodeService:
             # NB: use the group's own limit. A client's value could evict other clients' sessions,
             # or disable eviction.
             payload = encode_open(group.config.sessions_max)
-        elif (command := command_of(payload)) is not None:
+        elif (command := command_of(payload)) is not None and is_batch(payload):
+            payload = payload.removesuffix(command) + self._admit_batch(group, command, walk)
+        elif command is not None:
             self._check_command(caller, group, machine, command, walk)
             own = self._converter.command(group, command, walk) if converts else command
             if own is not command:
@@ -333,6 +351,31 @@ class NodeService:
         if caller.name is not None and driver_of(group).leader_supports(OWNERS_LEVEL):
             payload = with_owner(caller.name, payload)
         return group, payload
+
+    def _admit_batch(self, group: RaftGroup, command: bytes, walk: WalkFunction) -> bytes:
+        """Check and convert the calls of a batch, and return it without those that fail. The
+        client repeats these alone, and all if this raises, so each gets its own error.
+        """
+        machine, limit = object_of(group), _batch_bytes(group)
+        if len(command) > limit:
+            raise VersionError(f"group {group.id} takes no such batch: send its calls one by one")
+        if (given := decode_batch(command)) is None:
+            raise WireError("a session entry with sequence 0 must be a batch of calls")
+        converts, admitted = calls_of(machine).checks_arguments, {}
+        for sequence, call in given.items():
+            try:
+                check_batched(machine, call)
+                own = self._converter.command(group, call, walk) if converts else call
+                if own is not call:
+                    walk(check_batched, machine, own)
+            except Exception:  # noqa: BLE001, S112  # see above; a validator may raise anything
+                continue
+            admitted[sequence] = own
+        if admitted == given:
+            return command
+        if not admitted or len(command := encode_batch(admitted)) > group.config.entry_bytes_max:
+            raise ConfigError("these calls cannot share an entry: send them one by one")
+        return command
 
     def _check_command(
         self,

@@ -296,6 +296,7 @@ _ENTRIES: Final[dict[str, Callable[..., Any]]] = {
     "close": _close,
     "fire": _fire,
     "tick": _tick,
+    "number": Exchange.begin_numbers,
     "abort": _abort,
     "time-out": _time_out,
     "retry": _retry,

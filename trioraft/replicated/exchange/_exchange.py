@@ -6,7 +6,7 @@ the object is not locked; otherwise its caller puts it in line.
 
 Several calls may run in one entry, but `ApplyContext.index` must increase strictly. So a call gets
 the index of the entry that put it in line, or the next unused one. If that would be ahead of the
-log, it waits for a ``tick`` entry.
+log, it waits for a ``tick`` entry. In a group with call numbers, it takes the next one at once.
 
 **Backlogs** are limited in three stages, by how many times the limit they hold. The first two only
 affect commands that have added to that backlog before, and reject them before their bodies run:
@@ -127,7 +127,12 @@ class Exchange:
         channels, _ = self._writable()
         self._check_room("messages", self._load_of_channels(channels))
         self._note(self.senders, command)
-        return channels.append(USER, target, encode_value(["call", call, None]), at)
+        return channels.append(USER, target, encode_value(["call", call, None]), self._in_log(at))
+
+    def _in_log(self, at: ApplyContext) -> ApplyContext:
+        """Replace a call number, or the entry with that index could repeat a channel's birth."""
+        index = self._machine._trioraft.entry_index
+        return at._replace(index=index) if index else at
 
     def set_handler(self, command: str, key: str, number: int, handler: bytes) -> None:
         """Give a message of the running command its error handler, which may become a timer."""
@@ -294,6 +299,10 @@ class Exchange:
         """Whether the line only waits for another entry."""
         return bool(self.line) and self.transactions.lock is None
 
+    def begin_numbers(self, at: ApplyContext) -> None:
+        """Let the line run without waiting for log indexes, for good."""
+        self._machine._trioraft.begin_numbers(at.index)
+
     def advance(self, at: ApplyContext) -> None:
         """Run items from the front of the line, as long as they can.
 
@@ -310,7 +319,10 @@ class Exchange:
                 return
             joined, (kind, *item) = first
             index, count = max(joined, self.last_index + 1), len(item[0]) if kind == "steps" else 1
-            if index + count - 1 > at.index:
+            if (calls := self._machine._trioraft).number:
+                index = max(calls.number + 1, at.index)
+                calls.number = index + count - 1
+            elif index + count - 1 > at.index:
                 return
             self.leave(joined)
             self.last_index, turn = index + count - 1, at._replace(index=index)
@@ -382,7 +394,7 @@ class Exchange:
 
     def tell(self, target: GroupId, message: list[Any], at: ApplyContext) -> None:
         """Send a message of the library."""
-        self.channels.append(LIBRARY, target, encode_value(message), at)
+        self.channels.append(LIBRARY, target, encode_value(message), self._in_log(at))
 
     def handle_failure(
         self, what: str, handler: bytes | None, failure: MessageFailure, at: ApplyContext

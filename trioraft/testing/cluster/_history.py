@@ -61,12 +61,15 @@ class Applied:
     level: int
     """The group's feature level at the time."""
     secrets: Secrets
+    index: Index
+    """That of the log entry, which the commands of a batch share."""
+    number: int
+    """The group's call number when the body or the entry of the exchange began."""
 
     def __repr__(self) -> str:
         shown = describe(self.call.name, self.call.arguments, self.secrets)
         return (
-            f"entry {self.context.index}, applied at {self.moment} on node"
-            f" {self.context.node_id}: {shown}"
+            f"entry {self.index}, applied at {self.moment} on node {self.context.node_id}: {shown}"
         )
 
 
@@ -150,7 +153,7 @@ class History:
         self.secrets: Final = secrets
         """The values that reports must mask. All groups of a cluster share the set."""
         self.applied: Final[dict[Index, Applied]] = {}
-        """The commands that ran in an entry of their own."""
+        """The commands that did not wait in line, by their `context.index`."""
         self.exchanged: Final[dict[Index, Applied]] = {}
         """The entries that carry timers, messages and transactions."""
         self.asked: Final[list[RecordedCall]] = []
@@ -163,11 +166,13 @@ class History:
         self.wrong: Final[list[RecordedCall]] = []
         """The calls that demonstrate the violation."""
         self._violation: PropertyViolation | None = None
+        self._firsts: dict[Index, Applied] = {}
         self._now = now
 
     def entries(self) -> list[Applied]:
         """Return everything that was applied, in log order."""
-        return [entry for _, entry in sorted((self.applied | self.exchanged).items())]
+        entries = [*self.applied.values(), *self.exchanged.values()]
+        return sorted(entries, key=lambda entry: (entry.index, entry.context.index))
 
     def violate(
         self, name: str, detail: str, *wrong: RecordedCall, cause: BaseException | None = None
@@ -185,16 +190,30 @@ class History:
         if self._violation is not None:
             raise self._violation
 
-    def note(self, call: Call, answer: bytes, context: ApplyContext, level: int) -> None:
-        """Record that a replica has applied an entry."""
-        before = self.applied.get(context.index) or self.exchanged.get(context.index)
+    def note(
+        self,
+        call: Call,
+        answer: bytes,
+        context: ApplyContext,
+        level: int,
+        index: Index = 0,
+        number: int = 0,
+    ) -> None:
+        """Record that a replica has applied an entry or a command; see `Applied`."""
+        index = index or context.index
+        book = self.exchanged if call.name.startswith(PREFIX) else self.applied
+        before, first = book.get(context.index), self._firsts.get(index)
+        if first is not None and book.get(first.context.index) is not first:
+            before = first  # the entry was of the other kind
         node_id = context.node_id
         if before is None:
             now = self._now()
-            book = self.exchanged if call.name.startswith(PREFIX) else self.applied
-            book[context.index] = Applied(call, answer, context, now, level, self.secrets)
-            if context.index > self.last_index[-1][1]:
-                self.last_index.append((now.number, context.index))
+            book[context.index] = Applied(
+                call, answer, context, now, level, self.secrets, index, number
+            )
+            self._firsts.setdefault(index, book[context.index])
+            if index > self.last_index[-1][1]:
+                self.last_index.append((now.number, index))
         elif self._violation is None and (before.call != call or before.answer != answer):
             shown = describe(call.name, call.arguments, self.secrets)
             text = f". But node {node_id} has {shown} there"

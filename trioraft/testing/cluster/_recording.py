@@ -57,6 +57,7 @@ class Recorder:
             calls = calls_of(machine)
             if not command.name.startswith(PREFIX) or calls not in self._replicas:
                 return apply(machine, command, context)
+            number = calls.number
 
             def run_and_note(code: Callable[[], bytes]) -> bytes:
                 self._in_exchange.add(calls)
@@ -69,7 +70,7 @@ class Recorder:
                 finally:
                     self._in_exchange.remove(calls)
                 self._replicas[calls].note(
-                    command, comparable_entry(command, answer), context, calls.level
+                    command, comparable_entry(command, answer), context, calls.level, number=number
                 )
                 return answer
 
@@ -103,7 +104,14 @@ class Recorder:
                     estimates.append((self._now(), calls.local[1]))
                 if context is not None and calls not in self._in_exchange:
                     call = Call(*bodies[body], arguments)
-                    history.note(call, comparable(encoded(answer)), context, calls.level)
+                    history.note(
+                        call,
+                        comparable(encoded(answer)),
+                        context,
+                        calls.level,
+                        calls.entry_index,
+                        calls.number,
+                    )
                 return answer
 
             try:

@@ -60,6 +60,7 @@ def replay_entry(history: History, machine: Replicated, entry: Applied) -> None:
     """Apply an entry to an object without a group, and check its result."""
     calls, call = calls_of(machine), entry.call
     level, calls.level = calls.level, entry.level
+    calls.number, calls.entry_index = entry.number, entry.index if entry.number else 0
     if call.name.startswith(PREFIX):
         answer = comparable_entry(call, machine.apply(call, entry.context))
     else:
@@ -131,7 +132,7 @@ class _Tracer:
         if exchange is None or exchange.transactions.is_trial:
             return answer
         call, entry = Call(*self._bodies[body], arguments), self.entry
-        shown = f"{describe(call.name, arguments, entry.secrets)}, in entry {entry.context.index},"
+        shown = f"{describe(call.name, arguments, entry.secrets)}, in entry {entry.index},"
         if exchange.transactions.lock is not None:
             self.violation = "transactions are isolated", f"{shown} ran on a locked object"
         elif self.expected is not None:

@@ -25,8 +25,8 @@ import math
 import sys
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
-from itertools import accumulate
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import accumulate, groupby
 from typing import Any, Final
 
 from ..._errors import explain
@@ -46,7 +46,7 @@ _SHOWN: Final = 12
 
 
 def check_groups(groups: Groups, histories: Mapping[GroupId, History]) -> Counter[str]:
-    """Run all checks on all groups. Return how many timers, messages and transactions there were.
+    """Run all checks on all groups. Return how many batches, timers and so on there were.
 
     Raises:
         PropertyViolation: a check failed. The message lists the calls involved.
@@ -67,6 +67,9 @@ def check_groups(groups: Groups, histories: Mapping[GroupId, History]) -> Counte
         trace = traces.get(id, Trace())
         _check_history(history, groups.makers[id], replicas[id], trace, commits[id])
     counts = Counter[str]()
+    for history in histories.values():
+        sizes = Counter(entry.index for entry in history.applied.values())
+        counts += Counter({"batches of calls": sum(size > 1 for size in sizes.values())})
     for group_id, trace in traces.items():
         counts["timers fired"] += trace.timers
         counts["messages applied"] += len(trace.received)
@@ -105,9 +108,9 @@ def _check_history(
         for node_id in [node_id for node_id, (_, index) in ahead.items() if index < end]:
             _compare(history, replay.machine, node_id, ahead.pop(node_id)[0])
 
-    for entry in history.entries():
-        compare_before(entry.context.index)
-        replay.apply(entry)
+    for index, entries in groupby(history.entries(), lambda entry: entry.index):
+        compare_before(index)
+        replay.apply(index, entries)
     replay.finish()
     compare_before(math.inf)
 
@@ -166,7 +169,7 @@ def _assign(
             call = calls.pop()
             heapq.heappush(waiting, (call.ended, id(call), call))
         if waiting and waiting[0][0] >= entry.moment:
-            places[heapq.heappop(waiting)[1]] = entry.context.index
+            places[heapq.heappop(waiting)[1]] = entry.index
         else:
             left.append(entry)
     missing = [*(call for _, _, call in waiting), *calls]
@@ -254,10 +257,11 @@ class _Replay:
         rises = self._history.last_index
         return first, rises[bisect_right(rises, (query.ended.number, sys.maxsize)) - 1][1]
 
-    def apply(self, entry: Applied) -> None:
-        """Apply the next entry."""
-        replay_entry(self._history, self.machine, entry)
-        self._evaluate_queries(entry.context.index)
+    def apply(self, index: Index, entries: Iterable[Applied]) -> None:
+        """Apply the next log entry. No query may see a part of a batch."""
+        for entry in entries:
+            replay_entry(self._history, self.machine, entry)
+        self._evaluate_queries(index)
 
     def _evaluate_queries(self, index: Index) -> None:
         """Evaluate every query that may reflect the state at `index`."""

@@ -1,0 +1,57 @@
+"""A node with a counter, or a client that calls it concurrently, for any release from d51722c2 on.
+
+    crowd.py NODE_ID DIRECTORY ADDRESS...
+
+Node 0 is the client. Each line on its standard input is a number of concurrent calls, and is
+answered with a line of JSON.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from typing import Any
+
+import trio
+from orders import retry
+
+import trioraft as tr
+from trioraft.objects import Counter
+
+
+async def add(counter: Counter, totals: list[int]) -> None:
+    totals.append(total := await counter.add(1))
+    assert await counter.get() >= total
+
+
+async def serve(counter: Counter, group: Any = None) -> None:
+    while line := await trio.to_thread.run_sync(sys.stdin.readline, abandon_on_cancel=True):
+        report: dict[str, Any] = {"code": tr.__file__, "totals": []}
+        async with trio.open_nursery() as nursery:
+            for _ in range(int(line.strip() or 0)):
+                nursery.start_soon(add, counter, report["totals"])
+        if group is not None:
+            report["index"] = await retry(group.read_barrier)
+            report["level"] = group.status().feature_level
+        print(json.dumps(report), flush=True)
+
+
+async def main(node_id: int, directory: str, addresses: dict[int, str]) -> None:
+    if not node_id:
+        async with tr.connect(addresses.values(), cluster_id="upgrade") as cluster:
+            await serve(cluster.open(1, Counter))
+        return
+    async with tr.open_manager(
+        node_id=node_id,
+        cluster_id="upgrade",
+        storage=tr.WalStorage(tr.StorageConfig(base_dir=directory)),
+        transport=tr.TcpTransport(),
+        server=tr.RpcServerConfig(bind_addr=addresses[node_id]),
+        addresses=addresses,
+    ) as manager:
+        group = await manager.add_group(1, Counter(), members=[*addresses])
+        await serve(group.machine, group)
+
+
+if __name__ == "__main__":
+    trio.run(main, int(sys.argv[1]), sys.argv[2], dict(enumerate(sys.argv[3:], 1)))

@@ -1,0 +1,194 @@
+"""Sends the calls that begin in one pass of the event loop as one request.
+
+A batch is only a shared *attempt*. Each caller keeps its own sequence number, retries and
+cancellation, and repeats its call alone if the response has no result for it. So every error that
+concerns one call comes from the same code as without batches.
+
+There is no task. The first caller of a pass yields once, and then sends what has been collected.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final, TypeAlias
+
+import trio
+
+from .._errors import (
+    BusyError,
+    GroupNotFoundError,
+    GroupStoppedError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    ProposalDroppedError,
+    ResultError,
+    TransportError,
+    WireError,
+)
+from ..wire import decode_value, encode_value
+from ._waiter import Token, Waiter
+
+BATCH_LEVEL: Final = 5
+"""The feature level of batches and call numbers."""
+
+BATCH: Final = "trioraft/batch"
+"""The name of a batch, as a command and as a query."""
+
+# NB: entries depend on this value, so changing it requires a new feature level.
+BATCH_CALLS_MAX: Final = 128
+
+BATCH_BYTES_MAX: Final = 48 << 10
+"""The limit for the calls of a batch. Decoding this much is never a long walk."""
+
+BATCH_RESULT_BYTES: Final = 512 << 10
+"""The target limit for the results in one response, which must fit into the smallest frame."""
+
+_CALL_BYTES_MAX: Final = 8 << 10
+"""A larger call gains little from company."""
+
+_HEAD_BYTES: Final = 32
+_ITEM_BYTES: Final = 12
+"""Upper bounds for what the encoding adds to a batch, and to each call."""
+
+_OF_ALL: Final = (
+    BusyError,
+    GroupNotFoundError,
+    GroupStoppedError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    ProposalDroppedError,
+    TransportError,
+)
+"""The errors that each call would have had alone, too."""
+
+NOT_RUN: Final = object()
+"""The answer for a call that the batch has certainly not run."""
+
+Batch: TypeAlias = dict[int, bytes]
+"""Encoded calls in their order, by a number that identifies their results."""
+
+
+def may_share(name: str) -> bool:
+    """Whether a call is one of a method. Upgrades and the exchange need entries of their own."""
+    return bool(name) and "/" not in name
+
+
+def encode_batch(calls: Batch) -> bytes:
+    """Encode commands. The result looks like a call, so that older nodes can relay it."""
+    return encode_value([BATCH, 1, {"calls": calls}])
+
+
+def decode_batch(command: bytes) -> Batch | None:
+    """Reverse `encode_batch`. Return None for any other bytes."""
+    with suppress(WireError):
+        match decode_value(command):
+            case [name, 1, {"calls": dict(calls)}] if name == BATCH and is_valid_batch(calls):
+                return calls
+    return None
+
+
+def is_valid_batch(calls: object) -> bool:
+    return (
+        type(calls) is dict
+        and len(calls) <= BATCH_CALLS_MAX
+        and {*map(type, calls)} == {int}
+        and {*map(type, calls.values())} == {bytes}
+        and 0 < min(calls) <= max(calls) < 1 << 63
+    )
+
+
+class _Callers:
+    """The `Token` of a batch, which hands each caller its part of the response."""
+
+    __slots__ = ("begun", "calls", "limit", "size", "waiters")
+
+    def __init__(self, limit: int) -> None:
+        self.begun, self.size, self.limit = math.inf, _HEAD_BYTES, limit
+        self.calls: Batch = {}
+        self.waiters: list[Waiter] = []
+
+    def succeed(self, result: Any) -> None:
+        for number, waiter in zip(self.calls, self.waiters, strict=True):
+            waiter.succeed(result.get(number, NOT_RUN) if type(result) is dict else None)
+
+    def fail(self, error: Exception) -> None:
+        if isinstance(error, _OF_ALL):
+            for waiter in self.waiters:
+                waiter.fail(_copy(error))
+        else:
+            self.succeed(None if isinstance(error, ResultError) else {})
+
+
+def _copy(error: Exception) -> Exception:
+    """Return an equal exception, so that callers do not share a traceback or notes."""
+    twin = type(error).__new__(type(error))
+    twin.args, twin.__cause__ = error.args, error.__cause__
+    vars(twin).update(vars(error))
+    return twin
+
+
+class Batcher:
+    """Collects the commands of one session, or the queries of one proxy."""
+
+    __slots__ = ("_send", "pending")
+
+    def __init__(self, send: Callable[[Batch, Token], Awaitable[None]]) -> None:
+        """
+        Args:
+            send: hands calls over, and a single one as an ordinary request. It waits only for a
+                connection with room. If it raises, it has sent nothing.
+        """
+        self._send = send
+        self.pending: _Callers | None = None
+        """What has been collected. To follow it with a call alone, `ask` with a limit of 0."""
+
+    @staticmethod
+    def takes(call: bytes, limit: int) -> bool:
+        """Whether a call is small enough for a batch of at most `limit` bytes."""
+        return len(call) <= _CALL_BYTES_MAX and 2 * (len(call) + _HEAD_BYTES) <= limit
+
+    async def ask(self, number: int, call: bytes, limit: int) -> Any:
+        """Make one attempt, and return the call's encoded result. With `NOT_RUN`, or with None for
+        a call that may have run, the caller must repeat it alone.
+
+        *Cancellation:* the call may still run, and the others are not affected.
+        """
+        size, waiter = len(call) + _ITEM_BYTES, Waiter()
+        before = batch = self.pending
+        if (
+            batch is None
+            or batch.size + size > min(limit, batch.limit)
+            or len(batch.calls) >= BATCH_CALLS_MAX
+        ):
+            batch = self.pending = _Callers(limit)
+        # NB: take a place before any wait, or later calls would overtake this one.
+        batch.calls[number] = call
+        batch.waiters.append(waiter)
+        batch.size += size
+        if batch is not before:
+            try:
+                if before is not None:
+                    await self._hand_over(before)
+                await trio.lowlevel.cancel_shielded_checkpoint()
+            except BaseException:
+                if self.pending is batch:
+                    self.pending = None
+                    batch.succeed({})
+                raise
+            if self.pending is batch:
+                self.pending = None
+                await self._hand_over(batch)
+        return await waiter.wait()
+
+    async def _hand_over(self, batch: _Callers) -> None:
+        """Send a batch. Usually, this is not a checkpoint."""
+        token: Token = batch if len(batch.waiters) > 1 else batch.waiters[0]
+        try:
+            await self._send(batch.calls, token)
+        except Exception as error:  # noqa: BLE001  # passed to the callers
+            token.fail(error)
+        except BaseException:
+            batch.succeed({})
+            raise
