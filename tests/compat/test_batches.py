@@ -54,3 +54,20 @@ async def test_calls_share_entries_once_all_nodes_are_new(release: Callable[[str
         assert await entries_of(*nodes, await start(0, ROOT), clients[1]) < 1.5 * CALLS
         await entries_of(*clients)
     assert sorted(totals) == [*range(1, 13 * CALLS + 1)]
+
+
+async def test_an_old_node_relays_batches(release: Callable[[str], Path]) -> None:
+    async with AsyncExitStack() as stack:
+        base = stack.enter_context(tempfile.TemporaryDirectory(prefix="trioraft-"))
+        addresses, nodes = [f"unix:{base}/{number}.socket" for number in (1, 2, 3)], {}
+        for id, checkout in [(1, ROOT), (2, ROOT), (3, release("d51722c2")), (0, ROOT)]:
+            if not id:
+                await nodes[3].report()
+                await poll(
+                    [nodes[1], nodes[2]], lambda seen: all(each["level"] == 5 for each in seen)
+                )
+            nodes[id] = Node([id, f"{base}/{id}", *addresses], "crowd")
+            await nodes[id].start(checkout)
+            stack.push_async_callback(nodes[id].stop)
+        assert sorted((await nodes[0].report(str(CALLS)))["totals"]) == [*range(1, CALLS + 1)]
+        assert (await nodes[1].report())["index"] < CALLS / 4

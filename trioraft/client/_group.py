@@ -67,7 +67,7 @@ from ..sessions import (
     encode_open,
     may_share,
 )
-from ..wire import RequestKind, encode_value
+from ..wire import RequestKind, decode_value, encode_value
 from ._contacts import RelayedLink
 from ._locate import locate
 from ._lock_timeout import ClientLockTimeout, LockProbe
@@ -168,9 +168,10 @@ class RemoteGroup:
         self._ahead = trio.current_time() - time.perf_counter()
         """The initial offset of Trio's clock. If a mock clock jumps ahead, `time` jumps too."""
         self._calls = 0
-        self._batch_bytes = self._query_batch_bytes = 0
-        """The size limits for batches that the route's node has reported, or 0 if it takes none."""
+        self._batch_bytes = 0
+        """The size limit for batches that the route's node has reported, or 0 if it takes none."""
         self._queries, self._query_numbers = Batcher(self._send_queries), count(1)
+        self._lease_queries = Batcher(self._send_lease_queries)
         self._has_warned = False
         self._lock_probe: LockProbe | None = None
 
@@ -282,13 +283,21 @@ class RemoteGroup:
                 payload = await pack_anywhere(lambda args, _: encode_value(args), (*query,), {})
             else:
                 payload = encode_value(query)
-            limit = self._query_batch_bytes if self._calls > 1 and self._route else 0
+            limit = self._batch_bytes if self._calls > 1 and self._route else 0
             if limit and self._queries.takes(payload, limit) and may_share(query[0]):
                 answer = await self._queries.ask(next(self._query_numbers), payload, limit)
                 if type(answer) is bytes:
                     return answer
             return await self.ask(await self.find(), _QUERY, payload)
         if level == "lease":
+            is_remote = self._route is not None and not self._route.is_local
+            limit = self._batch_bytes if self._calls > 1 and is_remote else 0
+            if limit and may_share(query[0]) and not are_large((), query[1]):
+                batcher, payload = self._lease_queries, encode_value(query)
+                if batcher.takes(payload, limit):
+                    answer = await batcher.ask(next(self._query_numbers), payload, limit)
+                    if type(answer) is bytes:
+                        return answer
             route = await self.find()
             return (await route.connection.call("read", self.id, query, level))[0]
         if level == "follower":
@@ -422,6 +431,23 @@ class RemoteGroup:
         payload = encode_value([BATCH, {"calls": calls}]) if len(calls) > 1 else min(calls.values())
         route = await self.find()
         await route.connection.ask(route.key, _QUERY, payload, token)
+
+    async def _send_lease_queries(self, calls: Batch, token: Token) -> None:
+        query = [BATCH, {"calls": calls}] if len(calls) > 1 else decode_value(min(calls.values()))
+        route = await self.find()
+
+        async def read() -> None:
+            try:
+                token.succeed((await route.connection.call("read", self.id, query, "lease"))[0])
+            except RaftError as error:
+                token.fail(error)
+            except BaseException:
+                token.succeed(None)  # the client is closing, which each caller then finds out
+                raise
+
+        # In a task, so that the request outlives a cancelled caller, and the next need not wait.
+        if not self.start_soon(read):
+            token.succeed(None)
 
     def _encode(self, command: Call) -> bytes:
         payload = CallCodec().encode(command)
@@ -653,7 +679,6 @@ class RemoteGroup:
         calls.level = max(calls.level, info.get("feature_level", 0))
         calls.is_strict |= info.get("is_strict", False)
         self._batch_bytes = info.get("batch_bytes", 0)
-        self._query_batch_bytes = info.get("query_batch_bytes", 0)
 
     async def member(self) -> Link:
         """Return a link to the local replica, or else to a member that is chosen round-robin."""

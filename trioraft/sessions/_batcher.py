@@ -18,13 +18,17 @@ import trio
 
 from .._errors import (
     BusyError,
+    ConfigError,
+    EntryTooLargeError,
     GroupNotFoundError,
     GroupStoppedError,
+    NotAllowedError,
     NotLeaderError,
     OutcomeUnknownError,
     ProposalDroppedError,
-    ResultError,
+    SessionExpiredError,
     TransportError,
+    VersionError,
     WireError,
 )
 from ..wire import decode_value, encode_value
@@ -62,6 +66,16 @@ _OF_ALL: Final = (
     TransportError,
 )
 """The errors that each call would have had alone, too."""
+
+_REJECTIONS: Final = (
+    ConfigError,
+    EntryTooLargeError,
+    NotAllowedError,
+    SessionExpiredError,
+    VersionError,
+    WireError,
+)
+"""The errors of a batch that has not run. After an error in neither list, it may have."""
 
 NOT_RUN: Final = object()
 """The answer for a call that the batch has certainly not run."""
@@ -118,7 +132,7 @@ class _Callers:
             for waiter in self.waiters:
                 waiter.fail(_copy(error))
         else:
-            self.succeed(None if isinstance(error, ResultError) else {})
+            self.succeed({} if isinstance(error, _REJECTIONS) else None)
 
 
 def _copy(error: Exception) -> Exception:

@@ -3,7 +3,8 @@
     crowd.py NODE_ID DIRECTORY ADDRESS...
 
 Node 0 is the client. Each line on its standard input is a number of concurrent calls, and is
-answered with a line of JSON.
+answered with a line of JSON. With three addresses, the last node only relays, and the client can
+reach no other.
 """
 
 from __future__ import annotations
@@ -16,7 +17,21 @@ import trio
 from orders import retry
 
 import trioraft as tr
+from trioraft.client import _connection
 from trioraft.objects import Counter
+
+RELAY = 3
+
+
+def allow_only(allowed: str) -> None:
+    open_stream = _connection._open_stream
+
+    async def firewall(address: Any) -> Any:
+        if str(address) != allowed:
+            raise ConnectionRefusedError
+        return await open_stream(address)
+
+    _connection._open_stream = firewall
 
 
 async def add(counter: Counter, totals: list[int]) -> None:
@@ -38,6 +53,9 @@ async def serve(counter: Counter, group: Any = None) -> None:
 
 async def main(node_id: int, directory: str, addresses: dict[int, str]) -> None:
     if not node_id:
+        if RELAY in addresses:
+            addresses = {RELAY: addresses[RELAY]}
+            allow_only(addresses[RELAY])
         async with tr.connect(addresses.values(), cluster_id="upgrade") as cluster:
             await serve(cluster.open(1, Counter))
         return
@@ -49,7 +67,10 @@ async def main(node_id: int, directory: str, addresses: dict[int, str]) -> None:
         server=tr.RpcServerConfig(bind_addr=addresses[node_id]),
         addresses=addresses,
     ) as manager:
-        group = await manager.add_group(1, Counter(), members=[*addresses])
+        if node_id == RELAY:
+            await serve(Counter())
+            return
+        group = await manager.add_group(1, Counter(), members=[1, 2])
         await serve(group.machine, group)
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import attrs
 import trio
@@ -30,8 +30,8 @@ from ..._errors import (
     WireError,
     repr_of,
 )
-from ..._types import DIRECTORY, GroupId, GroupKey, NodeId
-from ...group import LONG_BYTES, LocalGroup, Postponed, RaftGroup, driver_of, in_thread, is_long
+from ..._types import DIRECTORY, GroupKey, NodeId
+from ...group import LONG_BYTES, Postponed, RaftGroup, driver_of, in_thread, is_long
 from ...replicated import Replicated, calls_of, check_batched, check_call
 from ...replicated.exchange import Handover
 from ...sessions import (
@@ -58,6 +58,7 @@ from ._arguments import check_running, object_of, recreated_error, replica_of
 from ._converter import RequestConverter
 from ._long_checks import LongChecks, WalkFunction
 from ._methods import METHODS, Method
+from ._objects import batch_bytes
 
 _REPORTS: Final = frozenset(
     {
@@ -89,10 +90,6 @@ def _read_ask(arguments: Sequence[Any]) -> Ask:
         ):
             return Ask(0, GroupKey(group_id, incarnation), RequestKind(kind), payload)
     raise ConfigError("'ask' takes a group id, an incarnation, a request code and a payload")
-
-
-def _batch_bytes(group: RaftGroup) -> int:
-    return cast(LocalGroup, calls_of(object_of(group)).group).batch_bytes()
 
 
 class NodeService:
@@ -156,14 +153,7 @@ class NodeService:
         result = found.run(*given)
         if method == "tail" and caller.name is not None and self._access.is_restricted(caller.name):
             return [_plans.without_other_groups(row, arguments[0]) for row in await result]
-        result = await result if inspect.isawaitable(result) else result
-        is_object = method in ("object", "current-object")
-        return result | self._batch_limits(arguments[0]) if is_object else result
-
-    def _batch_limits(self, group_id: GroupId) -> dict[str, int]:
-        """Return which batches `ask` takes. Queries in a thread must stay cancellable."""
-        limit = _batch_bytes(group := replica_of(self._parts, group_id))
-        return {"batch_bytes": limit, "query_batch_bytes": 0 if group.machine.blocking else limit}
+        return await result if inspect.isawaitable(result) else result
 
     def call_now(self, caller: Caller, method: str, arguments: Sequence[Any]) -> list[Any] | None:
         """Like `call`, for a read that need not wait. None means that `call` is needed."""
@@ -356,7 +346,7 @@ class NodeService:
         """Check and convert the calls of a batch, and return it without those that fail. The
         client repeats these alone, and all if this raises, so each gets its own error.
         """
-        machine, limit = object_of(group), _batch_bytes(group)
+        machine, limit = object_of(group), batch_bytes(group)
         if len(command) > limit:
             raise VersionError(f"group {group.id} takes no such batch: send its calls one by one")
         if (given := decode_batch(command)) is None:
