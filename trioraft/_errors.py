@@ -406,7 +406,8 @@ class CommandFailedError(RaftError):
     made before it raised stay, and the message says so.
 
     `class_name` and `text` describe the original exception; the leader logs its traceback. Control
-    characters are escaped in this error's message but not in `text`.
+    characters are escaped in this error's message but not in `text`. `index` is the command's
+    `context.index`.
     """
 
     def __init__(

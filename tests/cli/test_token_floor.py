@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 import trio
@@ -15,6 +16,7 @@ import trio
 import trioraft
 from tests.cli.kit import run
 from trioraft import Replicated, StorageConfig, WalStorage, command, query
+from trioraft.group._applier import Applier
 from trioraft.objects import ChangesLostError, Election, Lock, Map, Queue, Semaphore
 from trioraft.sessions import encode_level
 from trioraft.storage.offline import _copies
@@ -352,23 +354,58 @@ class StrictTickets(Tickets, strict=True):
     pass
 
 
+@pytest.mark.parametrize("has_snapshot", [False, True])
 @pytest.mark.parametrize(("floor", "least"), [(50, 2**32), (5000, 5000)])
 def test_a_recovery_keeps_batches_and_raises_the_call_number(
-    tmp_path: Path, floor: int, least: int
+    tmp_path: Path, floor: int, least: int, has_snapshot: bool
 ) -> None:
+    async def take_many(manager: trioraft.MultiRaftManager, count: int) -> list[int]:
+        async with trio.open_nursery() as nursery:
+            for _ in range(count):
+                nursery.start_soon(machine(manager).take)
+        return await machine(manager).read()
+
     async def before(manager: trioraft.MultiRaftManager) -> list[int]:
         await machine(manager).take()
-        async with trio.open_nursery() as nursery:
-            for _ in range(100):
-                nursery.start_soon(machine(manager).take)
+        await take_many(manager, 300 if has_snapshot else 0)
+        if has_snapshot:
+            await manager.get_group(1).snapshot()
+        await take_many(manager, 100)
         assert await manager.get_group(1).read_barrier() < 50
         return await machine(manager).read()
 
-    async def after(manager: trioraft.MultiRaftManager) -> None:
+    async def after(manager: trioraft.MultiRaftManager) -> list[int]:
         await reopen(manager, [StrictTickets])
         assert await machine(manager).read() == taken
-        assert least < await machine(manager).take() < least + 200
+        new = (await take_many(manager, 10))[-10:]
+        assert least < new[0] < least + (700 if floor == 50 else 200)
+        group = manager.get_group(1)
+        assert isinstance(await anext(group.tail(taken[-1] + 100)), trioraft.Reset)
+        for number in new:
+            item = await anext(group.tail(number))
+            assert (item.index, item.command.name) == (number, "take")
+        return taken + new
 
-    taken = with_partner(tmp_path / "home", [StrictTickets], before)
-    recover(tmp_path / "home", "--token-floor", str(floor))
-    alone(tmp_path / "home", after)
+    async def grow() -> None:
+        network = trioraft.MemoryNetwork()
+        with trio.fail_after(60):
+            async with (
+                node(tmp_path / "home", 1, network) as one,
+                node(tmp_path / "new", 2, network) as two,
+            ):
+                await reopen(one, [StrictTickets])
+                await reopen(two, [StrictTickets])
+                assert await machine(one).read() == taken
+                await one.get_group(1).change_membership(voters={1, 2})
+                assert await machine(two).read() == taken
+
+    # As after a crash, the last batches are only in the log.
+    with mock.patch.object(Applier, "finish_stopped", return_value=False):
+        taken = with_partner(tmp_path / "home", [StrictTickets], before)
+        recover(tmp_path / "home", "--token-floor", str(floor), "--new-node", f"2={tmp_path}/new")
+        taken = alone(tmp_path / "home", after)
+        trio.run(grow)
+        # The same entries are renumbered a second time, including a leap.
+        least = 2**40 + (2**32 if floor == 50 else 0)
+        recover(tmp_path / "home", "--token-floor", str(2**40))
+        alone(tmp_path / "home", after)

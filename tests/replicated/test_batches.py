@@ -21,6 +21,7 @@ from trioraft import (
     query,
     step,
 )
+from trioraft.client._group import RemoteTail
 from trioraft.group import _applier
 from trioraft.objects import Map, Queue
 from trioraft.replicated import Call, _journal, _replicated, calls_of, open_answer
@@ -276,6 +277,83 @@ async def test_waiting_queries_and_tail_see_each_call():
                 keys.append(entry.command.arguments["key"])
         assert keys == await cluster.object.keys()
         assert largest_batch(cluster) > 25
+
+
+async def read_one_by_one(tail_after, last):
+    """Read up to `last`, with a new stream for each item, as a reader that keeps crashing would."""
+    seen, items = 0, []
+    while seen < last:
+        items.append(item := await anext(tail_after(seen)))
+        if isinstance(item, trioraft.Reset):
+            seen = item.snapshot.index
+        else:
+            seen += 1
+            assert item.index == seen
+    return items
+
+
+def pins_in(items):
+    calls = [item for item in items if getattr(item, "has_command", False)]
+    return {
+        each.command.arguments["key"]: each.index for each in calls if each.command.name == "pin"
+    }
+
+
+def tails_of(cluster):
+    groups = [calls_of(cluster.on(node)).group._group for node in (1, 2, 3)]
+    return [
+        partial(RemoteTail, calls_of(cluster.object).group),
+        *(lambda seen, group=group: group.tail(seen + 1) for group in groups),
+    ]
+
+
+async def test_a_tail_resumes_after_any_call_on_any_replica():
+    async with running(config=GroupConfig()) as cluster:
+        board = cluster.object
+        numbers = await gather(board.pin, range(20))
+        await cluster.atomically(*(step(board.pin, key) for key in range(100, 105)))
+        await group_of(cluster).snapshot()
+        numbers += await gather(board.pin, range(20, 40))
+        first = await read_one_by_one(tails_of(cluster)[0], max(numbers))
+        assert pins_in(first) == dict(enumerate(numbers))
+        assert await group_of(cluster).read_barrier() < 20
+        await cluster.restart()
+        for tail_after in tails_of(cluster):
+            assert await read_one_by_one(tail_after, max(numbers)) == first
+
+
+async def test_a_tail_waits_for_a_number_inside_a_later_batch():
+    async with running(config=GroupConfig()) as cluster, trio.open_nursery() as nursery:
+        wanted = await cluster.object.pin(0) + 15
+        nursery.start_soon(gather, cluster.object.pin, range(20))
+        assert (await anext(group_of(cluster).tail(wanted))).index == wanted
+
+
+@pytest.mark.parametrize("cause", ["compaction", "forgotten numbers"])
+async def test_a_reset_counts_in_call_numbers(cause):
+    config = GroupConfig(keep_entries=0 if cause == "compaction" else 1000)
+    async with running(config=config) as cluster:
+        for _ in range(5):
+            last = max(await gather(cluster.object.pin, range(10)))
+            await group_of(cluster).snapshot()
+        if cause == "compaction":
+            assert len(group_of(cluster)._driver.applier.numbers._indexes) <= 2
+        else:
+            group_of(cluster)._driver.applier.numbers.forget(last)
+        numbers = await gather(cluster.object.pin, range(10))
+        reset, *rest = await read_one_by_one(tails_of(cluster)[cluster.leader], max(numbers))
+        assert reset.snapshot.index == last
+        assert pins_in(rest) == dict(enumerate(numbers))
+
+
+async def test_a_stop_in_the_middle_of_a_batch_takes_no_snapshot():
+    async with running() as cluster:
+        await gather(cluster.object.pin, range(10))
+        applier = group_of(cluster)._driver.applier
+        assert applier.finish_stopped()
+        applier._sessions._unfinished = {1: b""}
+        assert not applier.finish_stopped()
+        applier._sessions._unfinished = None
 
 
 @everywhere

@@ -848,15 +848,29 @@ MUTANTS: Final = (
         "batch-shares-an-index",
         "the jobs of one batch get the same id, so all but one are lost",
         "replicated/_replicated.py",
-        "calls.number = index = max(before + 1, index)",
-        "calls.number = index",
+        "numbers.entry + numbers.lead + numbers.place",
+        "numbers.entry + numbers.lead",
+    ),
+    Mutant(
+        "tail-resumes-after-the-batch",
+        "a reader that resumes inside a batch loses its other calls",
+        "group/_numbering.py",
+        "return min(index, indexes[place]) if place < count else index",
+        "return index",
+    ),
+    Mutant(
+        "restore-renumbers-old-calls",
+        "the jobs in the log of a backup get other ids than their callers saw",
+        "group/_numbering.py",
+        "self._former[self._view_index] = self._leads[-1]",
+        "self.lead = 0",
     ),
     Mutant(
         "snapshot-forgets-the-call-number",
         "fencing tokens and job ids repeat after a restart",
         "replicated/_replicated.py",
-        "= header.number, 0",
-        "= 0, 0",
+        "self._trioraft.numbers = header.numbers",
+        "pass",
     ),
 )
 

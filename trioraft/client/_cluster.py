@@ -493,9 +493,6 @@ class Cluster(DeprecatedClusterMembers, Transactor):
         see `RaftGroup.tail`. If a node fails, the iterator switches to another without skipping or
         repeating entries. To resume later, store the last index you saw. If a numbered group is
         re-created during the iteration, the iterator yields a `Reset` to index 0.
-
-        Concurrent calls of a built-in type or a strict group may share an index. For these, resume
-        with ``after=index - 1``, and skip as many items as you have already read with that index.
         """
         check_target(group_id)
         return RemoteTail(RemoteGroup(self._pool, group_id, None), after)

@@ -26,7 +26,7 @@ Modules:
 - API: `_group`, `_status`, `_local_group` (for replicated objects), `_deprecated`
 - execution: `_driver`, `_scheduler`, `_stepper`, `_inbox`, `_nursery`, `_startup`, `_context`
 - state machine: `_applier`, `_queries`, `_parking`, `_views`, `_codec`, `_backlog`, `_walks`,
-  `_walk_slots`, `snapshots`
+  `_walk_slots`, `_numbering`, `snapshots`
 - requests: `_requests`, `_retries`, `_leadership`, `_levels`, `_tracing`
 - diagnosis: `_problems`, `_divergence`, `_state_check`, `_replay`
 """
@@ -57,6 +57,7 @@ from ._driver import Driver as Driver
 from ._group import RaftGroup as RaftGroup, driver_of as driver_of
 from ._leadership import LeaderChange as LeaderChange
 from ._local_group import QUIET as QUIET, LocalGroup as LocalGroup
+from ._numbering import Numbering as Numbering
 from ._parking import ROUND_SECONDS as ROUND_SECONDS, Condition as Condition, Parking as Parking
 from ._pending import (
     DeliveryError as DeliveryError,

@@ -35,6 +35,7 @@ from .._machine import ApplyContext, Codec, StateMachine
 from .._types import EntryId, GroupKey, Index
 from ..core import Entry, EntryKind
 from ..sessions import (
+    BATCH_LEVEL,
     IndexWaiters,
     Proposals,
     Question,
@@ -49,6 +50,7 @@ from ..sessions import (
 from ..wire import boundary_in, is_of_renumbering, original
 from ._context import Host
 from ._inbox import Inbox
+from ._numbering import Numbering
 from ._nursery import Nursery
 from ._parking import Parking
 from ._queries import SLOW_SECONDS, QueryRunner, QueryThreads
@@ -282,6 +284,12 @@ class Applier:
         """The state machine's side of long walks, if it is a non-blocking replicated object."""
         machine: Any = self._machine
         return None if self._calls is None or machine.blocking else machine._trioraft_walker()
+
+    @property
+    def numbers(self) -> Numbering:
+        """The call numbers. Those of a plain state machine are its log indexes."""
+        numbers: Numbering = Numbering() if self._calls is None else self._calls.numbers
+        return numbers
 
     def begin_walk(self) -> Offload:
         """Run the next batch, and the queries before it, in a worker thread."""
@@ -601,7 +609,7 @@ class Applier:
             ):
                 return False
             self._deliver_results()
-        return self._failure is None
+        return self._failure is None and not self._sessions.batch_place
 
     def _fail(self, error: Exception) -> None:
         self._failure = error
@@ -653,9 +661,9 @@ class Applier:
         if entry.kind is _SESSION:
             if is_of_renumbering(entry.payload):
                 return self._apply_renumbering(entry)
-            if is_batch(entry.payload) and self._calls is not None:
-                return self._apply_calls(entry)
             level = self._sessions.level
+            if is_batch(entry.payload) and self._calls is not None and level >= BATCH_LEVEL:
+                return self._apply_calls(entry)
             result = self._sessions.apply(
                 entry.index, entry.payload, lambda command: self._run_command(entry, command)
             )
@@ -666,7 +674,8 @@ class Applier:
 
     def _apply_calls(self, entry: Entry) -> Result:
         """Apply a batch of calls. An entry cannot be sliced, so a thread finishes a slow one."""
-        calls, commands = self._calls, self._commands
+        calls, commands, numbers = self._calls, self._commands, self.numbers
+        numbers.begin(entry.index)
         now = perf_counter()
         end = now + SLICE_SECONDS
 
@@ -674,8 +683,7 @@ class Applier:
             nonlocal now
             if now >= end and calls.may_postpone:
                 raise Postponed
-            if not calls.number:
-                calls.begin_numbers(entry.index)
+            numbers.place = self._sessions.batch_place
             result = self._run_command(entry, command)
             before, now = now, perf_counter()
             if now - before >= SLOW_SECONDS and calls.may_postpone:
@@ -684,18 +692,25 @@ class Applier:
             return result
 
         try:
-            return self._sessions.apply(entry.index, entry.payload, run)
+            results, error = self._sessions.apply(entry.index, entry.payload, run)
         finally:
+            numbers.place = 0
             self._commands = commands + 1  # the backlog multiplies `pace` by a number of entries
+        if results:
+            numbers.take(len(results))
+        return results, error
 
     def _apply_renumbering(self, entry: Entry) -> Result:
         """Apply an entry that a restore or a forced recovery wrote (`wire._renumbering`)."""
         if (logged := original(entry)) is not entry:
-            return self._apply(logged)
-        if self._calls is not None and (boundary := boundary_in(entry)):
-            self._calls.skip_numbers(entry.index, boundary)
+            self.numbers.shift = entry.index - logged.index
+            result = self._apply(logged)
+            self.numbers.shift = 0
+            return result
+        if boundary := boundary_in(entry):
+            self.numbers.end_history(entry.index, boundary)
         end_history = getattr(self._machine, "_trioraft_end_history", None)
-        if end_history and (boundary := boundary_in(entry)):
+        if end_history and boundary:
             self.uses += 1
             end_history(entry.index, boundary.is_committed)
         return entry.index, None
@@ -804,6 +819,7 @@ class Applier:
                 at.index, f"this node received a snapshot up to {at} instead of applying the entry"
             )
             self._proposals.begin_term(at.term)
+            self.numbers.restored(at.index)
             self.uses += 1
             self.halted, self.level = None, max(self.level, self._sessions.level)
             self._advance(at.index)

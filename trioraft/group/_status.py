@@ -8,8 +8,9 @@ compacted, it yields a `Reset` and continues after the snapshot.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterator
 from functools import partial
-from itertools import chain
+from itertools import chain, zip_longest
 from typing import TYPE_CHECKING, Any, Final, Self, TypeAlias
 
 import attrs
@@ -21,7 +22,7 @@ from .._types import EntryId, GroupId, Index, NodeId, Term
 from ..core import Entry, EntryKind, LoadEntries, Raft, Role
 from ..observe import ReplicaDiffers, ReplicasDisagree
 from ..sessions import LoopGuard, command_of, decode_batch, is_batch
-from ..wire import original
+from ..wire import boundary_in, original
 from ._applier import Applier
 from ._pending import pending_of
 from ._problems import find_warnings
@@ -199,11 +200,12 @@ _PIECE_BYTES: Final = 256 << 10
 
 @attrs.frozen
 class AppliedEntry:
-    """A log entry that this replica has applied. An entry with a batch of calls appears once for
-    each call, with the same `index`.
-    """
+    """A log entry that this replica has applied, or one call of an entry that holds several."""
 
     index: Index
+    """The position in the stream, which is the command's `ApplyContext.index`. It runs ahead of
+    the log index once calls of a built-in type or a strict group have shared an entry.
+    """
     term: Term
     has_command: bool
     """False for an internal entry: a new leader's no-op, a membership change, or the opening or
@@ -222,7 +224,7 @@ class Reset:
     """
 
     snapshot: EntryId
-    """The snapshot's last entry. The stream continues with the following one."""
+    """The term and `AppliedEntry.index` of the snapshot's end, after which the stream continues."""
 
 
 Tailed: TypeAlias = AppliedEntry | Reset
@@ -258,7 +260,6 @@ class Tail:
         if self._piece:
             await trio.lowlevel.checkpoint()
         while not self._piece:
-            await self._applier.wait_applied(self._next)
             await self._read_piece()
         tailed = self._piece.popleft()
         self._next = (
@@ -273,33 +274,53 @@ class Tail:
         return ready
 
     async def _read_piece(self) -> None:
-        log = self._core.log
+        applier = self._applier
+        # A received snapshot is on disk before the state machine has restored it.
+        await applier.wait_applied(self._core.snapshot.index)
         # Use the applier's index, which may be ahead of the core's.
-        last = min(self._applier.applied_index, self._next + _PIECE_ENTRIES - 1)
-        entries: tuple[Entry, ...] = ()
-        if self._next > log.evicted_index:
-            entries, _ = log.slice(self._next, _PIECE_BYTES, last - self._next + 1)
-        elif self._next > log.start.index:
-            entries = await self._log.read(LoadEntries(None, self._next, last, _PIECE_BYTES))
-        described = chain.from_iterable(map(self._describe, entries))
-        if self._applier.walkable and any(len(each.payload) > LONG_BYTES for each in entries):
-            self._piece.extend(await in_thread(partial(list[AppliedEntry], described)))
-        elif entries:
+        log, snapshot, applied = self._core.log, self._core.snapshot, applier.applied_index
+        numbers = applier.numbers
+        first = numbers.index_of(self._next)
+        if applied < max(first, snapshot.index):
+            await applier.wait_applied(applied + 1)  # one entry may hold many numbers
+            return
+        if first <= max(log.start.index, numbers.horizon):
+            self._piece.append(Reset(EntryId(snapshot.term, numbers.last_of(snapshot.index))))
+            return
+        last = min(applied, first + _PIECE_ENTRIES - 1)
+        ends = [*map(numbers.last_of, range(first - 1, last + 1))]
+        if first > log.evicted_index:
+            entries, _ = log.slice(first, _PIECE_BYTES, last - first + 1)
+        else:
+            entries = await self._log.read(LoadEntries(None, first, last, _PIECE_BYTES))
+        described = chain.from_iterable(map(self._describe, entries, ends, ends[1:]))
+        if applier.walkable and any(len(each.payload) > LONG_BYTES for each in entries):
+            self._piece.extend(await in_thread(partial(list[Tailed], described)))
+        else:
             self._piece.extend(described)
-        elif self._next <= log.start.index:
-            snapshot = self._core.snapshot
-            # A received snapshot is on disk before the state machine has restored it.
-            await self._applier.wait_applied(snapshot.index)
-            self._piece.append(Reset(snapshot))
 
-    def _describe(self, entry: Entry) -> list[AppliedEntry]:
+    def _describe(self, entry: Entry, before: int, last: int) -> Iterator[Tailed]:
+        """Yield the unread items of an entry, whose numbers follow `before` up to `last`."""
         logged = original(entry)
-        command = command_of(logged.payload) if logged.kind is EntryKind.SESSION else logged.payload
-        if logged.kind in (EntryKind.COMMAND, EntryKind.SESSION) and command is not None:
-            is_shared = logged.kind is EntryKind.SESSION and is_batch(logged.payload)
-            batch = decode_batch(command) if is_shared else None
-            return [
-                AppliedEntry(entry.index, entry.term, True, self._codec.decode(each))
-                for each in (batch.values() if batch else [command])
-            ]
-        return [AppliedEntry(entry.index, entry.term, False)]
+        if last > before + 1 and boundary_in(logged):
+            yield Reset(EntryId(entry.term, last))  # a lost history may have used these numbers
+            return
+        commands = _commands_in(logged)
+        if len(commands) > last - before:
+            commands = []  # the batch of an expired session is rejected as a whole
+        for number, command in zip_longest(range(before + 1, last + 1), commands):
+            if number < self._next:
+                continue
+            if command is None:
+                yield AppliedEntry(number, entry.term, False)
+            else:
+                yield AppliedEntry(number, entry.term, True, self._codec.decode(command))
+
+
+def _commands_in(entry: Entry) -> list[bytes]:
+    if entry.kind is EntryKind.COMMAND:
+        return [entry.payload]
+    if entry.kind is not EntryKind.SESSION or (command := command_of(entry.payload)) is None:
+        return []
+    batch = decode_batch(command) if is_batch(entry.payload) else None
+    return [*batch.values()] if batch else [command]

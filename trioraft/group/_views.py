@@ -141,7 +141,8 @@ class Views:
         return bool(walkable and walkable.has_long_view() and self._applier.begin_walk())
 
     def view(self) -> PrefixedView:
-        view = self._machine.snapshot()
+        with self._applier.numbers.saving(self._applier.applied_index):
+            view = self._machine.snapshot()
         return PrefixedView(self._applier.session_records(), view, digest_with(self._machine, view))
 
     async def _take_in_thread(self, request: ViewRequest, description: Any) -> None:

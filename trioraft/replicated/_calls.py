@@ -15,9 +15,8 @@ from .. import _features
 from .._errors import VersionError
 from .._machine import ApplyContext
 from .._types import Index
-from ..group import Postponed, is_large
+from ..group import Numbering, Postponed, is_large
 from ..sessions import BATCH_LEVEL
-from ..wire import Boundary
 from ._batches import is_built_in
 from ._body import Body
 from ._caller import ObjectCaller, ObjectGroup
@@ -69,12 +68,7 @@ class Calls:
         """The group's feature level, as of the entry that is being applied."""
         self.is_strict = False
         """Whether a command that raises is undone. It is replicated state."""
-        self.number = 0
-        """The latest *call number*, which commands get as `context.index`. It is replicated state,
-        and 0 while the group still uses log indexes for that.
-        """
-        self.entry_index: Index = 0
-        """In a group with call numbers, the log index of the entry that is being applied."""
+        self.numbers = Numbering()
         self.journal: Journal | None = None
         """The undo journal, on a replica of a strict group."""
         self.has_history = False
@@ -140,18 +134,9 @@ class Calls:
         is_strict = self.is_strict or (self.lacks_strictness and self.is_new)  # or about to be
         return is_strict or is_built_in(type(self._machine))
 
-    def begin_numbers(self, index: Index) -> None:
-        """Use call numbers for good, from the entry at `index` on, in which no call has run yet."""
-        self.number, self.entry_index = self.number or index - 1, index
-
-    def skip_numbers(self, index: Index, boundary: Boundary) -> None:
-        """Skip the call numbers that a lost history may have used, at the entry that ends it."""
-        if self.number:
-            self.number, self.entry_index = boundary.skip(self.number), index
-
     def log_index(self, index: Index) -> Index:
         """Return the index of the entry that runs the command with this `context.index`."""
-        return self.entry_index or (self.exchange and self.exchange.applying) or index
+        return self.numbers.entry or (self.exchange and self.exchange.applying) or index
 
     @overload
     def run(self, body: Body, arguments: dict[str, Any], context: ApplyContext | None) -> bytes: ...

@@ -393,10 +393,13 @@ class Replicated(StateMachine):
         """:meta private:"""
         calls, (name, version, arguments) = self._trioraft, command
         method = self._trioraft_methods.get(name)
-        if calls.number:
-            calls.entry_index = context.index
+        if (numbers := calls.numbers).is_used:
+            group_id, numbers.entry, term, node_id, time = context
+            if not name.startswith(PREFIX):  # the exchange numbers the calls that it runs
+                number = numbers.entry + numbers.lead + numbers.place
+                context = tuple.__new__(ApplyContext, (group_id, number, term, node_id, time))
         # The common case avoids the cost of another call.
-        elif calls.exchange is None and isinstance(method, Command):
+        if calls.exchange is None and isinstance(method, Command):
             body = method.bodies.get(version)
             if body is not None and body.takes(arguments):
                 calls.applied_name = name
@@ -407,18 +410,7 @@ class Replicated(StateMachine):
             return apply_entry(self, command, context)
         if calls.exchange is not None and (refusal := calls.exchange.refusal(command)) is not None:
             return refusal
-        if not (before := calls.number):
-            return self._trioraft_apply(command, context)
-        group_id, index, *rest = context
-        calls.number = index = max(before + 1, index)
-        try:
-            return self._trioraft_apply(
-                command, tuple.__new__(ApplyContext, (group_id, index, *rest))
-            )
-        except Postponed as postponed:
-            if postponed.resume is None:  # it starts over, and only on this replica
-                calls.number = before
-            raise
+        return self._trioraft_apply(command, context)
 
     def _trioraft_apply(
         self, command: Call, context: ApplyContext, may_query: bool = False
@@ -544,7 +536,7 @@ class Replicated(StateMachine):
         # NB: in this order. A lock ends before its commit runs.
         lock, applying = exchange.transactions.locked(), exchange.applying
         # A call number does not tell when the lock began, so that may have been before `index`.
-        if lock is None or (lock.first > index and not self._trioraft.number):
+        if lock is None or (lock.first > index and not self._trioraft.numbers.is_used):
             return None, applying
         return PendingLock(lock.key, lock.coordinator, lock.awaited, lock.time), applying
 
@@ -617,7 +609,7 @@ class Replicated(StateMachine):
         self._trioraft.fields = header.fields
         self._trioraft.version = header.version
         self._trioraft.quota = header.quota
-        self._trioraft.number, self._trioraft.entry_index = header.number, 0
+        self._trioraft.numbers = header.numbers
         self._trioraft_replaced()
 
 

@@ -6,6 +6,7 @@ from types import NoneType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from .._errors import VersionError, WireError
+from ..group import Numbering
 from ._fields import FieldTable, check_table
 
 if TYPE_CHECKING:
@@ -22,7 +23,7 @@ _EXCHANGE_FORMAT: Final = 4
 """Like format 3, and the records of the exchange follow the header."""
 _FLAGS_FORMAT: Final = 5
 """The group has state of feature level 5. Like format 3, and then whether the records of the
-exchange follow, and whether the group is strict. The call number is last, if it is in use.
+exchange follow, and whether the group is strict. The call numbers are last, if they are in use.
 """
 _HEADERS: Final[dict[int, list[list[type]]]] = {
     _FIRST_FORMAT: [[]],
@@ -30,7 +31,7 @@ _HEADERS: Final[dict[int, list[list[type]]]] = {
     _FIELDS_FORMAT: [[int, dict], [NoneType, dict]],
     _EXCHANGE_FORMAT: [[int, dict], [NoneType, dict]],
     _FLAGS_FORMAT: [
-        [quota, dict, bool, bool, *number] for quota in (int, NoneType) for number in ((), (int,))
+        [quota, dict, bool, bool, *number] for quota in (int, NoneType) for number in ((), (list,))
     ],
 }
 """The types that may follow the version in the header, by format."""
@@ -47,14 +48,15 @@ class Header(NamedTuple):
     fields: FieldTable
     has_exchange: bool
     is_strict: bool
-    number: int
+    numbers: Numbering
 
 
 def header_of(calls: Calls) -> list[Any]:
     """Return the header of a snapshot, in the oldest format that can hold it."""
     has_exchange, both = calls.exchange is not None, [calls.quota, calls.fields]
-    if calls.number:
-        form, rest = _FLAGS_FORMAT, [*both, has_exchange, calls.is_strict, calls.number]
+    rest: list[Any]
+    if calls.numbers.is_used:
+        form, rest = _FLAGS_FORMAT, [*both, has_exchange, calls.is_strict, calls.numbers.record()]
     elif calls.is_strict or (calls.exchange is not None and calls.exchange.has_added_state):
         form, rest = _FLAGS_FORMAT, [*both, has_exchange, calls.is_strict]
     elif has_exchange or calls.fields:
@@ -92,5 +94,5 @@ def read_header(record: Any, kind: type[Replicated]) -> Header:
         fields=check_table(rest[1]) if form >= _FIELDS_FORMAT else {},
         has_exchange=has_exchange,
         is_strict=is_strict,
-        number=rest[4] if rest[4:] else 0,
+        numbers=Numbering.from_record(rest[4]) if rest[4:] else Numbering(),
     )

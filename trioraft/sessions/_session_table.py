@@ -291,6 +291,11 @@ class SessionTable:
             return self._apply_batch(session_id, session, batch, run), None
         return self._apply_call(session_id, session, sequence, command, run)
 
+    @property
+    def batch_place(self) -> int:
+        """How many calls of the current batch have a result. 0 between entries."""
+        return len(self._unfinished or ())
+
     def _apply_batch(
         self, session_id: int, session: _Session, batch: Batch, run: Callable[[bytes], Result]
     ) -> dict[int, bytes | None]:

@@ -277,14 +277,16 @@ def apply_batch(given: Case) -> None:
             admitted[sequence] = call
 
     def run(call: bytes) -> tuple[bytes, None]:
-        return machine.apply(CallCodec().decode(call), ApplyContext(1, 1000, 1, 1, 0)), None
+        index = 1000 + len(ran)
+        ran.append(call)
+        return machine.apply(CallCodec().decode(call), ApplyContext(1, index, 1, 1, 0)), None
 
-    machine._trioraft.begin_numbers(1000)
+    ran: list[bytes] = []
     table.apply(1, encode_level(BATCH_LEVEL), run)
     table.apply(2, encode_open(1), run)
     entry = encode_call(2, 0, 0, encode_batch(admitted))
-    first = table.apply(1000, entry, run)[0], machine._trioraft.number
-    assert (table.apply(1001, entry, run)[0], machine._trioraft.number) == first, "it ran twice"
+    first = table.apply(1000, entry, run)[0], len(ran)
+    assert (table.apply(1001, entry, run)[0], len(ran)) == first, "it ran twice"
 
 
 def _batches_of_calls(cases: list[Case]) -> list[Case]:

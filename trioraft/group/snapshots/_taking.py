@@ -566,6 +566,7 @@ class SnapshotTaker:
             raise InvariantError(
                 f"index {index} of group {self._key} was applied and is not in its log"
             )
+        self._applier.numbers.forget(self._core.log.start.index)
         self._metadata = _ViewMetadata(
             EntryId(term, index),
             self._core.configuration_at(index),

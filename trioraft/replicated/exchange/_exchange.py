@@ -131,7 +131,7 @@ class Exchange:
 
     def _in_log(self, at: ApplyContext) -> ApplyContext:
         """Replace a call number, or the entry with that index could repeat a channel's birth."""
-        index = self._machine._trioraft.entry_index
+        index = self._machine._trioraft.numbers.entry
         return at._replace(index=index) if index else at
 
     def set_handler(self, command: str, key: str, number: int, handler: bytes) -> None:
@@ -301,7 +301,7 @@ class Exchange:
 
     def begin_numbers(self, at: ApplyContext) -> None:
         """Let the line run without waiting for log indexes, for good."""
-        self._machine._trioraft.begin_numbers(at.index)
+        self._machine._trioraft.numbers.begin(at.index)
 
     def advance(self, at: ApplyContext) -> None:
         """Run items from the front of the line, as long as they can.
@@ -319,9 +319,8 @@ class Exchange:
                 return
             joined, (kind, *item) = first
             index, count = max(joined, self.last_index + 1), len(item[0]) if kind == "steps" else 1
-            if (calls := self._machine._trioraft).number:
-                index = max(calls.number + 1, at.index)
-                calls.number = index + count - 1
+            if (numbers := self._machine._trioraft.numbers).is_used:
+                index = numbers.take(count)
             elif index + count - 1 > at.index:
                 return
             self.leave(joined)

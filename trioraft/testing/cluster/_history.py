@@ -63,8 +63,8 @@ class Applied:
     secrets: Secrets
     index: Index
     """That of the log entry, which the commands of a batch share."""
-    number: int
-    """The group's call number when the body or the entry of the exchange began."""
+    lead: int | None
+    """How far the call numbers were ahead of the log before that entry, if the group had any."""
 
     def __repr__(self) -> str:
         shown = describe(self.call.name, self.call.arguments, self.secrets)
@@ -197,7 +197,7 @@ class History:
         context: ApplyContext,
         level: int,
         index: Index = 0,
-        number: int = 0,
+        lead: int | None = None,
     ) -> None:
         """Record that a replica has applied an entry or a command; see `Applied`."""
         index = index or context.index
@@ -209,7 +209,7 @@ class History:
         if before is None:
             now = self._now()
             book[context.index] = Applied(
-                call, answer, context, now, level, self.secrets, index, number
+                call, answer, context, now, level, self.secrets, index, lead
             )
             self._firsts.setdefault(index, book[context.index])
             if index > self.last_index[-1][1]:

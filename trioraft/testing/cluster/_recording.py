@@ -57,7 +57,7 @@ class Recorder:
             calls = calls_of(machine)
             if not command.name.startswith(PREFIX) or calls not in self._replicas:
                 return apply(machine, command, context)
-            number = calls.number
+            lead = calls.numbers.lead if calls.numbers.is_used else None
 
             def run_and_note(code: Callable[[], bytes]) -> bytes:
                 self._in_exchange.add(calls)
@@ -70,7 +70,7 @@ class Recorder:
                 finally:
                     self._in_exchange.remove(calls)
                 self._replicas[calls].note(
-                    command, comparable_entry(command, answer), context, calls.level, number=number
+                    command, comparable_entry(command, answer), context, calls.level, lead=lead
                 )
                 return answer
 
@@ -109,8 +109,8 @@ class Recorder:
                         comparable(encoded(answer)),
                         context,
                         calls.level,
-                        calls.entry_index,
-                        calls.number,
+                        calls.numbers.entry,
+                        calls.numbers.lead if calls.numbers.is_used else None,
                     )
                 return answer
 

@@ -60,7 +60,9 @@ def replay_entry(history: History, machine: Replicated, entry: Applied) -> None:
     """Apply an entry to an object without a group, and check its result."""
     calls, call = calls_of(machine), entry.call
     level, calls.level = calls.level, entry.level
-    calls.number, calls.entry_index = entry.number, entry.index if entry.number else 0
+    if entry.lead is not None:
+        calls.numbers.begin(entry.index)
+        calls.numbers.lead = entry.lead
     if call.name.startswith(PREFIX):
         answer = comparable_entry(call, machine.apply(call, entry.context))
     else:
