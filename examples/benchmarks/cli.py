@@ -179,7 +179,7 @@ def _run_objects(given: argparse.Namespace, data_dir: Path, page: Page | None) -
         with_peers=given.peers is not None,
     )
     if page is not None and page.has("objects"):
-        page.replace(objects=objects.table(result))
+        page.replace(objects=objects.table(result, for_page=True))
     return result
 
 

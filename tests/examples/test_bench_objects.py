@@ -54,6 +54,9 @@ def test_rounds_alternate_and_the_table_shows_medians(
         "| batch | 6,000/s | 1,000/s | 6.00× before | at least 5× |",
         "| client | 7/s | 7/s |  | at least 1× |",
     ]
+    page = scenario.table(result, for_page=True)
+    assert page.splitlines()[2:4] == ["| put | 2,000/s |  |", "| write | 4 / 2 ms | 2.00× |"]
+    assert not {"before", "before:", "target"} & {*page.split()}
     assert result["targets"] == {"put": True, "write": False, "batch": True}
 
 

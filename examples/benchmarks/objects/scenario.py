@@ -138,16 +138,23 @@ def run_objects(
     }
 
 
-def table(result: dict[str, Any]) -> str:
-    """Return the Markdown table and its footnotes."""
-    versions = result["versions"]
+def table(result: dict[str, Any], *, for_page: bool = False) -> str:
+    """Return the Markdown table and its footnotes. A page omits targets and the earlier commit."""
+    versions = {
+        name: version
+        for name, version in result["versions"].items()
+        if not for_page or name != BEFORE
+    }
     cells = [["load", *versions, "ratio", "target"]]
     for row in result["rows"]:
         figures = (_cell(row["figures"].get(name, []), row["unit"]) for name in versions)
         against = "" if row["against"] == OWN else f" {row['against']}"
-        ratio = "" if row["ratio"] is None else f"{row['ratio']:.2f}×{against}"
+        has_ratio = row["ratio"] is not None and row["against"] in versions
+        ratio = f"{row['ratio']:.2f}×{against}" if has_ratio else ""
         missed = ", missed" if row["is_reached"] is False else ""
         cells.append([row["load"], *figures, ratio, f"{row['target']}×{missed}"])
+    if for_page:
+        cells = [line[:-1] for line in cells]
     systems = "; ".join(f"{name}: {version}" for name, version in versions.items())
     where = f"{result['machine']}, Python {result['python']}, {result['date']}."
     how = f"Medians of {result['rounds']} alternating rounds of {result['seconds']:g} s per load."
