@@ -425,6 +425,7 @@ async def test_custom_storage_and_transport_pages(page: str, suite: type) -> Non
 
 def test_each_page_has_a_test() -> None:
     here = {name.removeprefix("test_") + ".md" for name in globals() if name.startswith("test_")}
+    here |= {f"{path.stem[5:]}.md" for path in (ROOT / "tests" / "guides").glob("test_*.py")}
     here |= {"custom_storage.md", "custom_transport.md"}
     assert set(pages_with("python")) - here - set(ELSEWHERE) == set(), "run these pages here"
     for page, test in ELSEWHERE.items():

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import ast
-import os
 import re
-import shlex
-import signal
 from pathlib import Path
 
 import pytest
 
 from examples.launcher.ports import free_ports
-from tests import progress
 from tests.dev_cluster import listens, open_terminal
+from tests.guides.reader import Reader
 from tests.progress import until
 
 ROOT = Path(__file__).parent.parent
@@ -40,28 +37,9 @@ def save_files(text, directory):
 )
 @pytest.mark.smoke
 def test_the_commands_and_programs_run_as_printed(page, terminal):
-    text = (ROOT / page).read_text()
-    save_files(text, terminal.directory)
-    blocks = re.findall(r"^```(\w+)\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
-    dev, compared = None, 0
-    for (kind, code), (next_kind, output) in zip(blocks, [*blocks[1:], ("", "")], strict=True):
-        if kind == "sh" and (found := re.search(r"trioraft dev([^#\n]*)", code)):
-            if dev is not None:
-                dev.process.send_signal(signal.SIGINT)
-                assert progress.wait(dev.process) == 0
-            dev = terminal.dev(*found[1].split())
-        elif (kind, next_kind) == ("python", "text"):
-            assert terminal.run("-c", code) == output
-            compared += 1
-        elif kind == "console":
-            for command, output in re.findall(r"^\$ (.*)\n([^$]*)", code, re.MULTILINE):
-                if command == "kill -9 PID":
-                    os.kill(dev.nodes[1]["pid"], signal.SIGKILL)
-                    assert dev.expect("exited")["node"] == 1
-                else:
-                    assert terminal.run("-m", *shlex.split(command)) == output
-                    compared += 1
-    assert compared >= 3
+    reader = Reader(terminal)
+    reader.follow(page)
+    assert reader.compared >= 3
 
 
 @pytest.mark.processes
