@@ -7,16 +7,18 @@ import enum
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from decimal import Decimal
-from typing import Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 from unittest.mock import patch
 from uuid import UUID
 
+import annotated_types
 import attrs
 import msgspec
 import pydantic
 import pytest
 from hypothesis import HealthCheck, given, settings
 
+from trioraft import WireError
 from trioraft.replicated import _body
 from trioraft.replicated._journal import check_storable
 from trioraft.replicated.values import Origin, _compiled, converter_for
@@ -181,6 +183,28 @@ def test_malformed_input():
     body = body_for(Order)
     for packed in corruptions(body.pack_one("value", ORDER)):
         compare(body.unpack_one, "value", packed)
+
+
+def test_only_what_needs_no_conversion_counts_as_exact():
+    body = body_for(Order)
+    assert body.is_exact(body.pack((ORDER,), {}, True))
+    for packed in corruptions(body.pack_one("value", ORDER)):
+        if body.is_exact(arguments := {"value": packed}):
+            with patch.object(_compiled, "_compiled", lambda _: None):
+                assert body.convert_packed(arguments, 5) is arguments
+
+
+@dataclass
+class Stock:
+    count: int
+
+
+def test_a_known_record_keeps_its_constraints():
+    body = body_for(Annotated[Stock, annotated_types.Predicate(lambda stock: stock.count > 0)])
+    body.pack((Stock(1),), {}, True)
+    assert not body.is_exact(body.pack((Stock(-1),), {}))
+    with pytest.raises(WireError, match="Predicate"):
+        body.pack((Stock(-1),), {}, True)
 
 
 def test_shared_lists_do_not_expand_beyond_the_limit():

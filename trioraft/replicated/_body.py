@@ -33,6 +33,7 @@ from .values import (
     UNCHANGING,
     Annotations,
     Converter,
+    Instance,
     MismatchError,
     Origin,
     check_depth,
@@ -40,6 +41,7 @@ from .values import (
     conform,
     conforming_types,
     is_finished,
+    is_packed_exactly,
     is_typed,
     pack,
     pack_finished,
@@ -72,7 +74,7 @@ class Body:
     __slots__ = (
         *("_defaults", "_is_plain", "_signature", "_tails", "_where", "annotations", "checks"),
         *("_conforming", "function", "is_built_in", "name", "names", "version"),
-        *("_constraints", "_exact"),
+        *("_constraints", "_exact", "_records"),
     )
 
     def __init__(self, function: Callable[..., Any], version: int = 1) -> None:
@@ -103,6 +105,8 @@ class Body:
         self._constraints: dict[str, Converter | None] = {}
         self._exact: dict[str, frozenset[type]] = {}
         """Like `_conforming`, for the parameters that are known to have no constraints."""
+        self._records: dict[str, type] = {}
+        """The classes of the record parameters that `try_pack` has taken, so that it goes first."""
         self.checks: dict[str, Callable[[Any], None]] = {}
         """Validators for packed arguments, by parameter. They run before the call is proposed."""
         parameters = [*self._signature.parameters.values()]
@@ -150,6 +154,11 @@ class Body:
         packed = {}
         for number, name in enumerate(self.names):
             value = values[number]
+            if type(value) is self._records.get(name) and (not converts or name in self._exact):
+                converter = self.annotations.converter(name)
+                if (record := try_pack(value, converter, Origin.CALLER)) is not None:
+                    packed[name] = [FINISHED, record]
+                    continue
             if converts and type(value) not in self._exact.get(name, ()):
                 value = self.convert(name, value)
             try:
@@ -268,9 +277,13 @@ class Body:
         return arguments | changed if changed else arguments
 
     def is_exact(self, arguments: dict[str, Any]) -> bool:
-        """Whether packed arguments are known to match their annotations, by their classes alone."""
+        """Whether packed arguments are known to match their annotations. Runs no validator."""
         for name, packed in arguments.items():
-            if type(packed) is list or type(packed) not in self._exact.get(name, ()):
+            if type(packed) is not list and type(packed) in self._exact.get(name, ()):
+                continue
+            if name not in self._exact or not is_finished(packed):
+                return False
+            if not is_packed_exactly(packed[1], self.annotations.converter(name)):
                 return False
         return True
 
@@ -348,6 +361,8 @@ class Body:
         try:
             if level >= FINISHED_LEVEL:
                 if (packed := try_pack(value, converter, origin)) is not None:
+                    if isinstance(converter, Instance):
+                        self._records[name] = converter.kind
                     return [FINISHED, packed]
                 check_type(value, converter, path)
                 # The constructor has to make what cannot be packed, and any aliases.

@@ -45,7 +45,7 @@ def convert_call(machine: Replicated, call: Call, level: int = FINISHED_LEVEL) -
 
 
 def is_exact(machine: Replicated, command: bytes) -> bool:
-    """Whether a command certainly needs no conversion. It is a fast path for scalar arguments."""
+    """Whether a command certainly needs no conversion. It is a fast path for usual arguments."""
     name, version, arguments = CallCodec().decode(command)
     method = machine._trioraft_methods.get(name)
     body = None if method is None else method.bodies.get(version)

@@ -21,7 +21,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from .._errors import WireError
-from .values import Choice, Converter, Instance, is_typed, logical_size, member_name, names_used
+from .values import Choice, Converter, Instance, first_unlisted, is_typed, logical_size, member_name
 
 if TYPE_CHECKING:
     from ._body import Body
@@ -65,9 +65,9 @@ def covers(table: FieldTable, own: FieldTable) -> bool:
 def first_unused(arguments: dict[str, Any], table: FieldTable) -> str | None:
     """Name a field or enum member in packed arguments that is not in use, if there is one."""
     for packed in filter(is_typed, arguments.values()):
-        for kind, name in names_used(packed):
-            if kind in table and name not in table[kind]:
-                return f"{kind}{name}" if name.startswith("(") else f"{kind}.{name}"
+        if found := first_unlisted(packed, table):
+            kind, name = found
+            return f"{kind}{name}" if name.startswith("(") else f"{kind}.{name}"
     return None
 
 

@@ -35,6 +35,7 @@ from ._columns import (
 )
 from ._compiled import (
     is_known_to_fit as is_known_to_fit,
+    is_packed_exactly as is_packed_exactly,
     try_pack as try_pack,
     unpack_argument as unpack_argument,
 )
@@ -85,10 +86,10 @@ from ._typed import (
     PAIRS as PAIRS,
     TYPED_LEVEL as TYPED_LEVEL,
     MismatchError as MismatchError,
+    first_unlisted as first_unlisted,
     is_finished as is_finished,
     is_typed as is_typed,
     member_name as member_name,
-    names_used as names_used,
     pack_numbers as pack_numbers,
     pack_typed as pack_typed,
     to_plain_form as to_plain_form,

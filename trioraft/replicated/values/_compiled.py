@@ -57,6 +57,15 @@ def is_known_to_fit(value: Any, converter: Converter) -> bool:
     return (codec := _compiled(converter)) is not None and _pack(codec, value) is not None
 
 
+def is_packed_exactly(packed: Any, converter: Converter) -> bool:
+    """Whether the result of `unpack_argument` certainly passes `check_type`."""
+    try:
+        codec = _compiled(converter)
+        return codec is not None and _pack(codec, codec.unpack(packed)) is not None
+    except Exception:  # noqa: BLE001  # the slow path decides
+        return False
+
+
 def unpack_argument(packed: Any, converter: Converter, path: str) -> Any:
     """Like `unpack_finished`."""
     if (codec := _compiled(converter)) is not None:
@@ -88,7 +97,9 @@ def _compile(converter: Converter, depth: int) -> _Codec:
         raise _UnusualError
     if type(converter) is Primitive or converter is ANYTHING:
         return _scalar(converter.forms & SCALARS)
-    if isinstance(converter, Text) or type(converter) is Choice:
+    if isinstance(converter, Text):
+        return _text(converter)
+    if type(converter) is Choice:
         return _leaf(converter)
     if type(converter) is Union:
         others = [each for each in converter.members if each is not SCALAR_CONVERTERS[NONE]]
@@ -117,12 +128,29 @@ def _share(items_max: int, count: int) -> int:
 
 def _scalar(kinds: frozenset[type]) -> _Codec:
     def pack(value: Any, _items_max: int) -> Any:
-        if type(value) not in kinds:
+        if (kind := type(value)) not in kinds:
             raise _UnusualError
-        return checked_scalar(value)
+        return value if kind is str and value.isascii() else checked_scalar(value)
 
     def unpack(_packed: Any) -> Any:
         raise _UnusualError
+
+    return _Codec(pack, unpack)
+
+
+def _text(text: Text) -> _Codec:
+    kind, name, to_text, parse = text.kind, text.name, text.format, text.parse
+
+    def pack(value: Any, _items_max: int) -> Any:
+        if type(value) is not kind:
+            raise _UnusualError
+        return [LEAF, name, to_text(value)]
+
+    def unpack(packed: Any) -> Any:
+        tag, label, plain = packed
+        if type(packed) is not list or tag != LEAF or label != name:
+            raise _UnusualError
+        return parse(plain)
 
     return _Codec(pack, unpack)
 
@@ -200,7 +228,7 @@ def _record_packer(record: Instance, parts: dict[str, _Codec]) -> Callable[[Any,
     def pack(value: Any, items_max: int) -> Any:
         if type(value) is not kind:
             raise _UnusualError
-        details = read_details(record, value)
+        details = read_details(record, value) if is_model else record.other_attributes(value)
         if details and not (is_model and details.keys() == {UNSET}):
             raise _UnusualError
         share, fields, at_default = _share(items_max, len(packers)), {}, []

@@ -485,25 +485,31 @@ def to_plain_form(packed: Any, *, masks_secrets: bool = False) -> Any:
 _masked_plain_form: Final = partial(to_plain_form, masks_secrets=True)
 
 
-def names_used(packed: Any) -> Iterator[tuple[str, str]]:
-    """Yield the class and the name of each field that is not at its default, and the class and the
-    `member_name` of each leaf.
+def first_unlisted(packed: Any, table: dict[str, list[str]]) -> tuple[str, str] | None:
+    """Return the class and the name of the first field that is not at its default, or the
+    `member_name` of the first leaf, that `table` lacks although it has the class.
     """
-    inner: Any = ()
+    inner = packed
     if type(packed) is dict:
         inner = packed.values()
-    elif type(packed) is list and packed[0] == LEAF:
-        yield packed[1].removeprefix(_CHOSEN), member_name(packed[2])
-    elif type(packed) is list and packed[0] == RECORD:
+    elif packed[0] == LEAF:
+        kind = packed[1].removeprefix(_CHOSEN)
+        if kind in table and (name := member_name(packed[2])) not in table[kind]:
+            return kind, name
+        return None
+    elif packed[0] == RECORD:
         _, label, fields, *rest = packed
-        changed = {name: item for name, item in fields.items() if not rest or name not in rest[0]}
-        yield from ((label.removeprefix(_CHOSEN), name) for name in changed)
-        inner = [*changed.values(), *rest[1:]]
-    elif type(packed) is list:
-        inner = packed
+        if rest:
+            fields = {name: item for name, item in fields.items() if name not in rest[0]}
+        if (listed := table.get(kind := label.removeprefix(_CHOSEN))) is not None:
+            for name in fields:
+                if name not in listed:
+                    return kind, name
+        inner = [*fields.values(), *rest[1:]]
     for item in inner:
-        if type(item) is list or type(item) is dict:
-            yield from names_used(item)
+        if (type(item) is list or type(item) is dict) and (found := first_unlisted(item, table)):
+            return found
+    return None
 
 
 def without_defaults(packed: Any) -> Any:

@@ -9,7 +9,7 @@ host's version of the time zone database.
 from __future__ import annotations
 
 import re
-from datetime import date, datetime, time, timedelta, timezone, tzinfo
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from typing import Any, Final
 
 from ._converter import Converter, MisfitError, checked_scalar, name_of, show
@@ -26,7 +26,7 @@ class _Clock(Text):
     def format(self, value: Any) -> str:
         zone = value.tzinfo
         text: str
-        if zone is None:
+        if zone is None or zone is UTC:
             text = value.isoformat()
         elif type(zone) is timezone:
             text = value.isoformat() + _name_suffix(zone)
@@ -38,6 +38,8 @@ class _Clock(Text):
 
     def parse(self, plain: Any) -> Any:
         kind: Any = self.kind
+        if type(plain) is str and "[" not in plain and ":" in plain:  # the usual case
+            return kind.fromisoformat(plain)
         if (parts := re.fullmatch(_PARTS, plain)) is None:
             raise ValueError
         text, key, name, fold = parts.groups()
