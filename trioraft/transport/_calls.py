@@ -625,7 +625,7 @@ class InboundCalls:
             return self._encode_failure(request, error)
 
     def _encode_result(self, request: Request, value: Any) -> bytes:
-        frame = encode_call(Answer(request.number, value))
+        frame = encode_call(tuple.__new__(Answer, (request.number, value)))
         self._check_size(frame, f"the result of {request.method!r}")
         self._check_buffers(frame)
         return frame

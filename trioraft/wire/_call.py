@@ -105,6 +105,7 @@ _HEAD: Final = struct.Struct("<Bq")
 _ASK: Final = struct.Struct("<BqqIB")
 _IS_ASK: Final = BodyKind.ASK.value
 _IS_ANSWER: Final = BodyKind.ANSWER.value
+_IS_REQUEST: Final = BodyKind.REQUEST.value
 _KINDS: Final = {int(kind): kind for kind in RequestKind}
 _METHOD: Final = re.compile("[a-z][a-z-]{0,31}")
 
@@ -115,15 +116,15 @@ def encode_call(message: CallMessage | EncodedRequest) -> bytes:
     Raises:
         WireError: an argument or result is not serializable.
     """
-    # NB: the two frequent kinds come first, and without `match`, which is slow.
+    # NB: the frequent kinds come first, and without `match`, which is slow.
     if isinstance(message, Ask):
         number, (group_id, incarnation), kind, payload = message
         return encode_frame((_ASK.pack(_IS_ASK, number, group_id, incarnation, kind), payload))
     if isinstance(message, Answer):
         return encode_frame((_HEAD.pack(_IS_ANSWER, message.number), encode_value(message.value)))
+    if isinstance(message, Request):
+        return encode_frame((_HEAD.pack(_IS_REQUEST, message.number), encode_request(message)))
     match message:
-        case Request():
-            return _frame(BodyKind.REQUEST, message, encode_request(message))
         case EncodedRequest():
             return _frame(BodyKind.REQUEST, message, message.data)
         case Taken():
@@ -172,9 +173,9 @@ def decode_call(body: bytes) -> CallMessage:
     rest = body[_HEAD.size :]
     if kind == _IS_ANSWER:
         return tuple.__new__(Answer, (number, decode_value(rest)))
+    if kind == _IS_REQUEST:
+        return _read_request(number, decode_value(rest))
     match kind:
-        case BodyKind.REQUEST:
-            return _read_request(number, decode_value(rest))
         case BodyKind.TAKEN:
             return Taken(number, checked_number(decode_value(rest), "taken parts", 1, WINDOW_MAX))
         case BodyKind.CANCEL if not rest:
