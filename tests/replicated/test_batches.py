@@ -26,6 +26,14 @@ from trioraft.group import _applier
 from trioraft.objects import Map, Queue
 from trioraft.replicated import Call, _journal, _replicated, calls_of, open_answer
 from trioraft.replicated._batches import is_built_in
+from trioraft.sessions import (
+    SessionTable,
+    _session_table,
+    encode_batch,
+    encode_level,
+    encode_open,
+)
+from trioraft.sessions._session_table import encode_call
 from trioraft.testing import raft_cluster
 from trioraft.wire import Boundary
 
@@ -217,6 +225,17 @@ async def test_results_may_exceed_a_frame_and_the_cache_together(where):
         assert len(await board.keys()) == count + 11
         assert largest_batch(cluster) >= count + 9
         assert group_of(cluster)._driver.applier._sessions._held_bytes == 0
+
+
+def test_the_results_of_a_dead_caller_make_room(monkeypatch):
+    monkeypatch.setattr(_session_table, "_HELD_BYTES_MAX", 2 << 20)
+    table, result = SessionTable(()), (bytes(1 << 20), None)
+    apply, batch = partial(table.apply, run=lambda _: result), encode_batch({1: b"a", 2: b"b"})
+    apply(1, encode_level(5))
+    for session in (2, 4):
+        apply(session, encode_open(10))
+        assert apply(session + 1, encode_call(session, 0, 0, batch))[0] == {1: None, 2: None}
+    assert apply(6, encode_call(4, 1, 0, b"a")) == result
 
 
 async def test_batches_respect_a_small_entry_limit():

@@ -862,7 +862,7 @@ MUTANTS: Final = (
         "restore-renumbers-old-calls",
         "the jobs in the log of a backup get other ids than their callers saw",
         "group/_numbering.py",
-        "self._former[self._view_index] = self._leads[-1]",
+        "self._former[self._loaded_at] = self._leads[-1]",
         "self.lead = 0",
     ),
     Mutant(

@@ -283,21 +283,15 @@ class RemoteGroup:
                 payload = await pack_anywhere(lambda args, _: encode_value(args), (*query,), {})
             else:
                 payload = encode_value(query)
-            limit = self._batch_bytes if self._calls > 1 and self._route else 0
-            if limit and self._queries.takes(payload, limit) and may_share(query[0]):
-                answer = await self._queries.ask(next(self._query_numbers), payload, limit)
-                if type(answer) is bytes:
-                    return answer
+            if self._calls > 1 and (answer := await self._share(self._queries, query[0], payload)):
+                return answer
             return await self.ask(await self.find(), _QUERY, payload)
         if level == "lease":
             is_remote = self._route is not None and not self._route.is_local
-            limit = self._batch_bytes if self._calls > 1 and is_remote else 0
-            if limit and may_share(query[0]) and not are_large((), query[1]):
-                batcher, payload = self._lease_queries, encode_value(query)
-                if batcher.takes(payload, limit):
-                    answer = await batcher.ask(next(self._query_numbers), payload, limit)
-                    if type(answer) is bytes:
-                        return answer
+            if self._calls > 1 and self._batch_bytes and is_remote and not are_large((), query[1]):
+                answer = await self._share(self._lease_queries, query[0], encode_value(query))
+                if answer:
+                    return answer
             route = await self.find()
             return (await route.connection.call("read", self.id, query, level))[0]
         if level == "follower":
@@ -426,6 +420,14 @@ class RemoteGroup:
             raise
         self._has_warned = False
         return answer
+
+    async def _share(self, batcher: Batcher, name: str, payload: bytes) -> bytes | None:
+        """Try a query in a batch. None means that it must be sent alone."""
+        if batcher.takes(payload, limit := self._batch_limit()) and may_share(name):
+            answer = await batcher.ask(next(self._query_numbers), payload, limit)
+            if type(answer) is bytes:
+                return answer
+        return None
 
     async def _send_queries(self, calls: Batch, token: Token) -> None:
         payload = encode_value([BATCH, {"calls": calls}]) if len(calls) > 1 else min(calls.values())

@@ -29,7 +29,7 @@ class Numbering:
     """The call numbers of one replica. Only the thread of commands assigns them."""
 
     __slots__ = (
-        *("_former", "_indexes", "_leads", "_taken_at", "_view_index"),
+        *("_former", "_indexes", "_leads", "_taken_at", "_loaded_at", "_saving_at"),
         *("entry", "is_used", "lead", "place", "shift"),
     )
 
@@ -44,7 +44,8 @@ class Numbering:
         """How far restores have moved that entry."""
         self.place = 0
         """How many calls precede the running one in its batch."""
-        self._view_index: Index = 0  # of the snapshot that is being taken or restored
+        self._saving_at: Index = 0
+        self._loaded_at: Index = 0  # the index at which the restored snapshot was taken
         self._taken_at: Index = 0
         # The lead after each entry that changed it, as far back as this replica's log reaches.
         self._indexes, self._leads = array("Q", [0]), array("Q", [0])
@@ -112,18 +113,18 @@ class Numbering:
         """Make `record` include what belongs to this replica's log. Other views omit that, because
         they are compared to find changes outside commands.
         """
-        self._view_index = applied
+        self._saving_at = applied
         try:
             yield
         finally:
-            self._view_index = 0
+            self._saving_at = 0
 
     def record(self) -> list[Any]:
         """Return the state, for the header of a snapshot."""
-        if not self._view_index:
+        if not self._saving_at:
             return [0, {0: self.lead}, {}]
         indexes, leads = self._indexes[-_SAVED_MAX:], self._leads[-_SAVED_MAX:]
-        return [self._view_index, dict(zip(indexes, leads, strict=True)), self._former.copy()]
+        return [self._saving_at, dict(zip(indexes, leads, strict=True)), self._former.copy()]
 
     @classmethod
     def from_record(cls, record: Any) -> Self:
@@ -138,7 +139,7 @@ class Numbering:
                 for each in (index, *leads, *leads.values(), *former, *former.values())
             ):
                 self = cls()
-                self.is_used, self._view_index, self._former = True, index, former
+                self.is_used, self._loaded_at, self._former = True, index, former
                 self._indexes = array("Q", sorted(leads))
                 self._leads = array("Q", sorted(leads.values()))
                 self.lead = self._leads[-1] + sum(former.values())
@@ -147,7 +148,6 @@ class Numbering:
 
     def restored(self, index: Index) -> None:
         """Take note of the index of the restored snapshot, which may have been relabelled."""
-        if self.is_used and index != self._view_index:
-            self._former[self._view_index] = self._leads[-1]
+        if self.is_used and index != self._loaded_at:
+            self._former[self._loaded_at] = self._leads[-1]
             self._indexes, self._leads = array("Q", [index]), array("Q", [0])
-        self._view_index = 0

@@ -203,8 +203,9 @@ class AppliedEntry:
     """A log entry that this replica has applied, or one call of an entry that holds several."""
 
     index: Index
-    """The position in the stream, which is the command's `ApplyContext.index`. It runs ahead of
-    the log index once calls of a built-in type or a strict group have shared an entry.
+    """The position in the stream, which is the command's `ApplyContext.index` unless it waited in
+    line or a restore has moved it. It runs ahead of the log index once calls of a built-in type or
+    a strict group have shared an entry.
     """
     term: Term
     has_command: bool

@@ -72,7 +72,7 @@ def answer_batch(machine: Replicated, arguments: dict[str, Any]) -> Batch:
             break
         try:
             answer = machine.query(question)
-        except Exception:  # noqa: BLE001, S112  # its caller asks again, and then gets the error
+        except Exception:  # noqa: BLE001, S112  # even `Postponed`: its caller asks again, alone
             continue
         if (size := size + len(answer)) > BATCH_RESULT_BYTES:
             break

@@ -394,7 +394,8 @@ class Replicated(StateMachine):
         calls, (name, version, arguments) = self._trioraft, command
         method = self._trioraft_methods.get(name)
         if (numbers := calls.numbers).is_used:
-            group_id, numbers.entry, term, node_id, time = context
+            group_id, index, term, node_id, time = context
+            numbers.entry = index
             if not name.startswith(PREFIX):  # the exchange numbers the calls that it runs
                 number = numbers.entry + numbers.lead + numbers.place
                 context = tuple.__new__(ApplyContext, (group_id, number, term, node_id, time))

@@ -307,12 +307,23 @@ class SessionTable:
         self._unfinished, room = None, BATCH_RESULT_BYTES
         for sequence, result in results.items():
             if result is not None and (size := len(result)) > _SHORT_BYTES:
-                if size <= room or self._held_bytes + size > _HELD_BYTES_MAX:
+                if size <= room or not self._make_room(session, size):
                     room -= size
                 else:
                     session.held[sequence], results[sequence] = result, None
                     self._held_bytes += size
         return results
+
+    def _make_room(self, session: _Session, size: int) -> bool:
+        """Return whether a result can be held, if need be at the cost of the least recently used
+        sessions. Their callers may have died.
+        """
+        for other in self._sessions.values():
+            if other is session or self._held_bytes + size <= _HELD_BYTES_MAX:
+                break
+            for sequence in [*other.held]:
+                self._release(other, sequence)
+        return self._held_bytes + size <= _HELD_BYTES_MAX
 
     def _release(self, session: _Session, sequence: int) -> bytes:
         result = session.held.pop(sequence)

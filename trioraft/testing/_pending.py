@@ -36,7 +36,7 @@ def pending_work(
         if exchange.overload(Call(name, 1, {}), 2, of_timers=False) is None:
             yield f"timer {id.split()[-1].lstrip('0')}, {name}()"
     if (lock := exchange.transactions.locked()) is not None:
-        yield f"the transaction of entry {lock.first}, which waits for group {lock.awaited}"
+        yield f"the transaction at index {lock.first}, which waits for group {lock.awaited}"
     elif (first := exchange.line.first()) is not None:
         yield f"the call of entry {first[0]}"
 
