@@ -214,7 +214,7 @@ class AppliedEntry:
     """
     command: Any = None
     """The command as it was proposed. A retried session command may appear twice, although it is
-    applied only once.
+    applied only once. A call is also retried if the results of its batch exceed 512 KiB.
     """
 
 
