@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from typing import Any
+from unittest.mock import patch
 
 import attrs
 import pytest
@@ -174,3 +175,28 @@ async def test_a_node_without_the_directory_is_not_well(virtual_time: None) -> N
     async with placing(2, placement=placement) as cluster:
         await trio.sleep(20)
         assert [each["kind"] for each in problems(cluster.nodes[2])] == ["directory"]
+
+
+async def test_a_large_directory_is_not_scanned_after_every_change(
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_census, "_SCAN_PAUSE_EACH", 1000)
+    async with placing(3) as cluster:
+        group, node = await create(cluster), cluster.nodes[1]
+        census = node.up._operations.parts.census
+        with patch.object(census, "_assigned", wraps=census._assigned) as scans:
+            for _ in range(20):
+                await node.up.resize_group("jobs", replicas=3)
+                await trio.sleep(0.6)
+        assert 1 <= scans.call_count <= 3
+        # A report is current, and the background catches up without one.
+        for replicas in 4, 3:
+            await node.up.resize_group("jobs", replicas=replicas)
+            await node.up.find_group("jobs")
+            assert node_report(node.up)["groups"]["too_few_replicas"] == replicas - 3
+        await node.up.resize_group("jobs", replicas=4)
+        await eventually(lambda: group.id in census.short, 10)
+        # A failure does not wait for the scan that finds its group.
+        new = await node.up.create_group("new", Jobs)
+        await node.up.remove_group(new.id, force=True)
+        await eventually(lambda: new.id in census.short, 2)

@@ -46,6 +46,11 @@ _CREATION_GRACE: Final = 10
 _REPEAT: Final = 3
 """An unchanged message is repeated this often, because it may have been lost."""
 
+_SCAN_PAUSE_EACH: Final = 0.001
+"""Seconds per named group between two background scans of a changing directory, up to
+`_ELECTION_GRACE`. At a fixed rate, the cost of creating or moving all groups would be quadratic.
+"""
+
 _CHECKS_MAX: Final = 1000
 """The maximum number of local replicas checked at once, which blocks the event loop."""
 
@@ -116,6 +121,8 @@ class Census:
         self.short: Mapping[GroupId, ShortGroup] = {}
         """The groups with too few replicas that are not in `lost`."""
         self._applied = -1
+        self._scanned, self._scan_due = -1, -math.inf
+        """The directory's applied index at the last scan, and the time for the next one."""
         self._mine = set[GroupId]()
         self._unchecked = set[GroupId]()
         self._sweep: list[GroupId] = []
@@ -176,11 +183,16 @@ class Census:
         while self.is_enabled:
             await trio.sleep(_INTERVAL * self._timeout)
             with self._monitor.logging_errors():
-                self.update()
+                self.update(may_scan=not self._is_complete or trio.current_time() >= self._scan_due)
                 self._tell_peers()
 
-    def update(self) -> None:
-        """Check the local replicas that may have changed, and recompute `lost` if necessary."""
+    def update(self, *, may_scan: bool = True) -> None:
+        """Check the local replicas that may have changed, and recompute `lost` if necessary.
+
+        Args:
+            may_scan: visit every group if the directory has changed. A failure of a replica or a
+                node is noticed either way.
+        """
         if (directory := self.directory) is None or self._hosting.is_stopping:
             return
         group = self._hosting.opened[DIRECTORY]
@@ -189,10 +201,15 @@ class Census:
             self.has_directory = False  # the replica no longer follows the directory
         elif not self.has_directory and group.leader is not None and self._me in directory.nodes:
             self.has_directory = applied >= group.core.commit_index
-        if applied != self._applied:
-            self._applied, before = applied, self._mine
+        if may_scan and applied != self._scanned:
+            pause = min(_SCAN_PAUSE_EACH * len(directory.groups), _ELECTION_GRACE * self._timeout)
+            self._scan_due = trio.current_time() + pause
+            self._scanned, before = applied, self._mine
             self._mine = {*self._assigned(directory)}
-            self._unchecked |= (self._mine ^ before) | directory.todo.get(self._me, {}).keys()
+            self._unchecked |= self._mine ^ before
+        if applied != self._applied:
+            self._applied = applied
+            self._unchecked.update(directory.todo.get(self._me, ()))
         # Sweeps of the doubtful replicas notice that they recover or that their grace has ended.
         self._sweep = self._sweep or list(self._doubtful)
         batch, self._sweep = self._sweep[:_CHECKS_MAX], self._sweep[_CHECKS_MAX:]
@@ -205,8 +222,13 @@ class Census:
     # --- local replicas ---------------------------------------------------------------------------
 
     def _doubt(self, group_id: GroupId) -> None:
-        if group_id in self._mine:
+        if (directory := self.directory) is not None and self._is_mine(directory, group_id):
             self._unchecked.add(group_id)
+
+    def _is_mine(self, directory: Directory, group_id: GroupId) -> bool:
+        if (change := directory.changing.get(group_id)) is not None and change["out"] == self._me:
+            return True
+        return group_id in directory.groups and self._me in directory.groups[group_id]["nodes"]
 
     def _assigned(self, directory: Directory) -> Iterator[GroupId]:
         me = self._me
@@ -214,7 +236,8 @@ class Census:
         yield from (each for each, change in directory.changing.items() if change["out"] == me)
 
     def _check(self, directory: Directory, group_id: GroupId) -> None:
-        fault = self._find_fault(directory, group_id) if group_id in self._mine else None
+        is_mine = self._is_mine(directory, group_id)
+        fault = self._find_fault(directory, group_id) if is_mine else None
         if fault is None:
             self._doubtful.pop(group_id, None)
             self._faults.pop(group_id, None)
@@ -286,7 +309,7 @@ class Census:
             for peer in self._peers
             if self._peers.is_live(peer)
         }
-        basis = self._applied, live, self._faults.copy()
+        basis = self._scanned, live, self._faults.copy()
         if basis == self._basis:
             return
         self._basis = basis
