@@ -158,7 +158,8 @@ async def test_no_alarm_during_creations_elections_moves_and_deletions(
         nursery.start_soon(watch)
         manager = cluster.nodes[2].up
         group = await manager.create_group("jobs", Jobs, replicas=replicas)
-        for node_id in group.nodes[1:]:
+        await finish(member := cluster.nodes[group.nodes[0]], group.id)
+        for node_id in sorted({*group.nodes} - {member.group(group.id).leader}):
             await finish(cluster.nodes[node_id], group.id)
             await cluster.nodes[node_id].group(group.id).transfer_leadership(node_id)
         assert await manager.rebalance(without=[1])

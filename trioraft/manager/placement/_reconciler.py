@@ -302,10 +302,10 @@ class Reconciler:
                 continue
             is_busy = True
             row = directory.groups[group_id]
-            if not row["has_begun"]:
-                self._campaign(group_id, row)
+            # Of a new group's members, only the one that campaigns expects to lead.
+            may_win = row["has_begun"] or self._campaign(group_id, row)
             is_taken = group_id in self._in_flight or group_id in self._parts.repairs.releasing
-            if not is_taken and self._may_lead(group_id):
+            if not is_taken and self._may_lead(group_id, may_win=may_win):
                 self._in_flight.add(group_id)
                 cast(trio.Nursery, self._nursery).start_soon(self._settle, group_id, row, change)
         if done:
@@ -403,8 +403,8 @@ class Reconciler:
 
     # --- a group's leader -------------------------------------------------------------------------
 
-    def _may_lead(self, group_id: GroupId) -> bool:
-        """Return whether this node leads a group, or its replica is running and knows no leader.
+    def _may_lead(self, group_id: GroupId, *, may_win: bool) -> bool:
+        """Return whether this node leads a group, or `may_win` the election that it needs.
 
         Opens the group if needed, since an unopened group may have no leader anywhere.
         """
@@ -416,7 +416,7 @@ class Reconciler:
                 self._log_failure(f"group {group_id}", error)
         if group is None or group.failure is not None:
             return False
-        return group.is_leader or group.leader is None
+        return group.is_leader or (may_win and group.leader is None)
 
     async def _wait_elected(self, group: RaftGroup, row: GroupRow) -> bool:
         """Wait a while for a group's election, and return whether this node has won it."""
@@ -429,22 +429,23 @@ class Reconciler:
                     break
         return group.is_leader
 
-    def _campaign(self, group_id: GroupId, row: GroupRow) -> None:
+    def _campaign(self, group_id: GroupId, row: GroupRow) -> bool:
         """Have one node campaign as soon as a majority has bootstrapped a new group.
 
         This saves an election timeout. If it fails, a normal election follows.
+
+        Returns:
+            Whether this node now campaigns.
         """
         group, nodes = self._hosting.running.get(group_id), row["nodes"]
+        if group is None or group.leader is not None or group.core.term:
+            return False
         first = group_id % len(nodes)
         begun = [each for each in nodes[first:] + nodes[:first] if each not in row["unbegun"]]
-        if (
-            group is not None
-            and group.leader is None
-            and 2 * len(begun) > len(nodes)
-            and begun[0] == self._me
-            and group.status().term == 0
-        ):
+        is_chosen = 2 * len(begun) > len(nodes) and begun[0] == self._me
+        if is_chosen:
             group.inbox.put_completion(Campaign())
+        return is_chosen
 
     async def _settle(self, group_id: GroupId, row: GroupRow, change: Change) -> None:
         """Change the membership of a group to the desired one, if this node leads it."""
