@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from .busy import upgrade_while_busy
 from .releases import LEVELS
 from .rolling import upgrade_under_load
 
@@ -18,3 +19,12 @@ async def test_a_database_and_a_map_are_upgraded_under_load(
     commit: str, release: Callable[[str], Path]
 ) -> None:
     assert await upgrade_under_load(release(commit), LEVELS[commit], writes=60) >= 8 * 60
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("commit", [commit for commit, level in LEVELS.items() if level >= 4])
+async def test_timers_locks_and_a_prepared_transaction_outlast_an_upgrade(
+    commit: str, release: Callable[[str], Path]
+) -> None:
+    assert await upgrade_while_busy(release(commit), LEVELS[commit])

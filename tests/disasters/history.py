@@ -8,7 +8,14 @@ from collections.abc import Collection
 import trio
 
 import trioraft
-from tests.disasters.site import Journal, Site, address_of
+from tests.disasters.site import Journal, Site, StrictJournal, address_of
+
+_NOT_STRICT = "c"
+"""The name of the one group that takes no batches."""
+
+
+def _class_of(name: str) -> type[Journal]:
+    return Journal if name == _NOT_STRICT else StrictJournal
 
 
 class History:
@@ -22,7 +29,7 @@ class History:
         self._lines = itertools.count(1)
 
     async def create(self, name: str, replicas: int) -> None:
-        group = await self.site.any().create_group(name, Journal, replicas=replicas)
+        group = await self.site.any().create_group(name, _class_of(name), replicas=replicas)
         self.site.note(f"group {name} is created on {group.nodes}")
         self.required[name] = {}
         await self.write(name)
@@ -32,14 +39,30 @@ class History:
         self.required[name] = {line: at for line, at in self.required[name].items() if at < since}
 
     async def write(self, name: str, through: Collection[int] = ()) -> None:
-        """Add a line through a new client, which tries the processes in a random order."""
-        site, line = self.site, next(self._lines)
+        """Add lines through a new client, which tries the processes in a random order."""
+        site, required = self.site, self.required[name]
         numbers = site.rng.sample(sorted(through or site.up), len(through or site.up))
-        required, self._sent[line] = self.required[name], name
-        before = [*required]
+        errors: list[trioraft.RaftError] = []
+
+        async def add() -> None:
+            try:
+                await self._add(name, journal, required)
+            except trioraft.RaftError as error:
+                errors.append(error)
+
         with trio.fail_after(60):
             async with site.connect([*map(address_of, numbers)]) as cluster:
-                found = await (await cluster.find_group(name, Journal)).add(line)
+                journal = await cluster.find_group(name, _class_of(name))
+                async with trio.open_nursery() as nursery:
+                    for _ in range(1 if name == _NOT_STRICT else 4):
+                        nursery.start_soon(add)
+        if errors:
+            raise errors[0]
+
+    async def _add(self, name: str, journal: Journal, required: dict[int, float]) -> None:
+        line, before = next(self._lines), [*required]
+        self._sent[line] = name
+        found = await journal.add(line)
         if self.required.get(name) is not required:
             return  # a disaster has struck meanwhile
         assert not (lost := {*before}.difference(found)), f"{name} has lost the lines {lost}"

@@ -35,6 +35,10 @@ class Journal(trioraft.Replicated):
         return list(self.lines)
 
 
+class StrictJournal(Journal, strict=True):
+    """Its concurrent calls form batches."""
+
+
 def address_of(node_id: int) -> str:
     return f"node-{node_id}:1"
 
@@ -96,7 +100,7 @@ class Site:
                 join=[*addresses.values()] if joins else None,
                 config=CALM,
                 placement=trioraft.PlacementConfig(
-                    objects=[Journal], directory=[] if joins else [1, 2, 3]
+                    objects=[Journal, StrictJournal], directory=[] if joins else [1, 2, 3]
                 ),
             ) as self.up[number]:
                 self._stops[number] = stop, stopped, scope

@@ -10,6 +10,7 @@ from __future__ import annotations
 import random
 import re
 import shutil
+from collections import Counter
 from collections.abc import Collection
 from pathlib import Path
 
@@ -21,6 +22,7 @@ from tests.disasters.history import History
 from tests.disasters.operator import Operator
 from tests.disasters.site import COPY, Site, open_site
 from tests.manager.repair.kit import batches, flip
+from tests.tools.batches import counting_batches
 from trioraft._types import DIRECTORY
 
 
@@ -193,7 +195,9 @@ async def test_a_cluster_survives_random_disasters(
         for number, disaster in enumerate(disasters):
             await disaster(scene)
             await scene.operator.repair()
-            await check(scene)
-            await scene.history.create(f"after-{number}", 3)
+            with counting_batches(totals := Counter[str]()):
+                await check(scene)
+                await scene.history.create(f"after-{number}", 3)
+            assert totals["batches applied"]
             await site.settle()
         clients.cancel_scope.cancel()

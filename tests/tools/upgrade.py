@@ -1,6 +1,7 @@
 """Upgrades clusters of the latest release to this version, node by node and under load.
 
-The first run writes to a database and a map (`tests.compat.rolling`). The second is
+The first run writes to a database and a map (`tests.compat.rolling`). The second has pending
+timers, held locks and a prepared transaction (`tests.compat.busy`). The third is
 `examples/cluster.py`, which takes any further options. Run this from the root of the project::
 
     python -m tests.tools.upgrade --seconds 60
@@ -17,12 +18,13 @@ from pathlib import Path
 
 import trio
 
+from tests.compat.busy import upgrade_while_busy
 from tests.compat.releases import LEVELS, RELEASES, ROOT, NoHistoryError, unpack
 from tests.compat.rolling import upgrade_under_load
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run both upgrades; return the exit status."""
+    """Run the upgrades; return the exit status."""
     with tempfile.TemporaryDirectory(prefix="trioraft-") as directory:
         try:
             unpack(Path(directory))
@@ -33,6 +35,8 @@ def main(arguments: Sequence[str]) -> int:
         print(
             f"upgraded from {RELEASES[-1]}: {orders} orders, none lost, replicas equal", flush=True
         )
+        calls = trio.run(upgrade_while_busy, Path(directory), LEVELS[RELEASES[-1]])
+        print(f"upgraded with timers, locks and a prepared transaction: {calls} calls", flush=True)
         command = [sys.executable, "examples/cluster.py", "--upgrade-from", directory, *arguments]
         return subprocess.run(command, cwd=ROOT, check=False).returncode
 

@@ -46,6 +46,7 @@ RARE: Final[dict[str, tuple[Any, str]]] = {
     "log truncations": (_log.Log, "_truncate"),
     "voluntary step-downs": (_replication, "become_follower"),
     "duplicate commands": (_session_table.SessionTable, "_decode"),
+    "batches applied": (_session_table.SessionTable, "_apply_batch"),
     "torn writes": (_recovery._Reader, "_skip_unreadable"),
 }
 """Library functions whose calls indicate a rare event."""
@@ -63,18 +64,20 @@ class Users(Map[int]):
         return self._version
 
 
-async def use_map(users: Users, rng: random.Random) -> None:
-    """The workload of one client. It cancels some of its calls."""
+async def use_map(users: Map[int], rng: random.Random) -> None:
+    """The workload of one client. It makes some of its calls at once, and cancels some."""
     end = trio.current_time() + SECONDS
     while trio.current_time() < end:
         with trio.move_on_after(rng.choice((0.3, math.inf, math.inf, math.inf))):
-            await make_call(users, rng)
+            async with trio.open_nursery() as nursery:
+                for _ in range(6 if rng.random() < 0.1 else 1):
+                    nursery.start_soon(make_call, users, rng)
         await trio.sleep(rng.random())
 
 
-async def make_call(users: Users, rng: random.Random) -> None:
+async def make_call(users: Map[int], rng: random.Random) -> None:
     key, value = str(rng.randrange(5)), rng.randrange(100)
-    match rng.randrange(8):
+    match rng.randrange(8 if isinstance(users, Users) else 6):
         case 0:
             await users.put_if(key, value, rng.randrange(50))
         case 1:
@@ -109,8 +112,9 @@ def counted(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
 def run_seed(seed: int) -> SimulationReport:
     """Run one seed, or the replay that ``TRIORAFT_REPLAY`` names."""
     groups = GROUPS if seed % GROUPS_EVERY == 0 else 1
+    kind = Map[int] if seed % 3 == 1 else Users  # only a built-in type takes batches
     return simulate(
-        Users, use_map, seeds=1, first_seed=seed, groups=groups, clients=max(5, groups // 10)
+        kind, use_map, seeds=1, first_seed=seed, groups=groups, clients=max(5, groups // 10)
     )
 
 

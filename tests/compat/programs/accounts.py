@@ -66,8 +66,8 @@ class Program:
         await self._hold(0.0)
         await self.get()
 
-    async def _hold(self, seconds: float) -> None:
-        calls, arguments = self.second._trioraft, {"id": 1, "seconds": seconds}
+    async def _hold(self, seconds: float, target: Any = None) -> None:
+        calls, arguments = (target or self.second)._trioraft, {"id": 1, "seconds": seconds}
         submit = getattr(calls, "carry_out", None) or calls.caller.submit  # the first in d51722c2
         await submit(calls.group, tr.replicated.Call("trioraft/hold", 1, arguments))
 
@@ -97,10 +97,11 @@ async def main(
     addresses: dict[int, str],
     kind: Any = Account,
     requests: Any = Program,
+    more_groups: dict[int, Any] | None = None,
 ) -> None:
     if not node_id:
         async with tr.connect([*addresses.values()], cluster_id="upgrade") as cluster:
-            return await serve(cluster, [cluster.open(id, kind) for id in (1, 2)], [])
+            return await serve(cluster, [cluster.open(id, kind) for id in (1, 2)], [], requests)
     async with tr.open_manager(
         node_id=node_id,
         cluster_id="upgrade",
@@ -109,8 +110,9 @@ async def main(
         server=tr.RpcServerConfig(bind_addr=addresses[node_id]),
         addresses=addresses,
     ) as manager:
-        groups = [await manager.add_group(id, kind(), members=addresses) for id in (1, 2)]
-        return await serve(manager, [group.machine for group in groups], groups, requests)
+        kinds = {1: kind, 2: kind} | (more_groups or {})
+        groups = [await manager.add_group(id, kinds[id](), members=addresses) for id in kinds]
+        return await serve(manager, [group.machine for group in groups[:2]], groups, requests)
 
 
 if __name__ == "__main__":

@@ -68,11 +68,11 @@ class Program(accounts.Program):
         await self.first.stop_paying()
 
     async def snapshot(self) -> None:
-        for group_id in (1, 2):
-            await self.host.get_group(group_id).snapshot()
+        for group in self.host.groups.values():
+            await group.snapshot()
 
     async def lead(self) -> None:
-        for group in map(self.host.get_group, (1, 2)):
+        for group in self.host.groups.values():
             while await group.wait_leader() != self.host.node_id:
                 await retry(group.transfer_leadership, self.host.node_id)
 

@@ -22,6 +22,9 @@ from .blocking import AsyncProxy, run_to_end
 from .kinds import kind_of, open_object
 from .ledger import Account
 
+BURSTING = "bursting"
+"""A Trio client of this name makes every other write as four at once, so that they form a batch."""
+
 
 class Load:
     """Each client has `workers`, which share the groups and write to theirs in turn."""
@@ -66,17 +69,27 @@ class Load:
             for name, target in objects.items():
                 if self.is_stopping:
                     return
-                account = self.accounts[name]
                 self._begun[worker] += 1
-                highest, began = account.highest_token(), time.monotonic()
+                began = time.monotonic()
                 try:
-                    account.record(await kind_of(name).write(target, f"{worker}/{turn}"), highest)
+                    if worker.startswith(BURSTING) and turn % 2 == 0:
+                        async with trio.open_nursery() as nursery:
+                            for part in "abcd":
+                                key = f"{worker}{part}/{turn}"
+                                nursery.start_soon(self._write, name, target, key)
+                    else:
+                        await self._write(name, target, f"{worker}/{turn}")
                 except Exception as error:
                     error.add_note(f"in a write of {worker} to {name}")
                     self.is_stopping = True
                     raise
                 self.seconds.append(time.monotonic() - began)
                 await sleep(self._pause)
+
+    async def _write(self, name: str, target: Any, key: str) -> None:
+        account = self.accounts[name]
+        highest = account.highest_token()
+        account.record(await kind_of(name).write(target, key), highest)
 
     async def run_trio(
         self, options: dict[str, Any], client: str = "trio", shop: ModuleType = shop_v2

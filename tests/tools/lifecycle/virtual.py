@@ -25,6 +25,7 @@ import trio.testing
 
 import trioraft
 from tests.clocks import repeatable
+from tests.tools.batches import counting_batches
 from trioraft.client import connect_node
 from trioraft.manager import why_not_ready
 from trioraft.objects import Counter as CounterObject, Election, Lock, Map, Queue, Set
@@ -38,7 +39,7 @@ from .faults import SYNC_SECONDS, Faults
 from .in_process import run_command, separate_outputs
 from .kinds import object_names
 from .ledger import ScenarioError, require
-from .load import Load
+from .load import BURSTING, Load
 from .site import Node, Site
 from .steps import Figures, Scenario
 
@@ -159,7 +160,7 @@ class Virtual(Site):
 
     def clients(self, load: Load, options: dict[str, Any]) -> list[Any]:
         """Threads cannot run in virtual time, so all three use Trio."""
-        shops = {"first": shop_v2, "second": shop_v2, "old": shop_v1}
+        shops = {"first": shop_v2, BURSTING: shop_v2, "old": shop_v1}
         return [partial(load.run_trio, options, name, shop) for name, shop in shops.items()]
 
 
@@ -214,6 +215,7 @@ def run(directory: Path, seed: int, report: Callable[[str], object] = lambda _: 
                 queue.on_busy_loop = nursery.cancel_scope.cancel
                 site = Virtual(directory, nursery, queue, seed)
                 stack.enter_context(confined(site.network, seed))
+                stack.enter_context(counting_batches(site.events))
                 nursery.start_soon(collect_garbage)
                 nursery.start_soon(Faults(site, seed, report).run)
                 figures = await Scenario(site, load, report).run()

@@ -15,6 +15,7 @@ from unittest.mock import patch
 import trio
 import trio.testing
 
+from tests.tools.batches import counting_batches
 from tests.tools.lifecycle.virtual import collect_garbage, confined
 from tests.tools.models.world import require
 from trioraft.manager.placement._directory import DIRECTORY
@@ -120,7 +121,9 @@ class Scenario:
     # --- callers ----------------------------------------------------------------------------------
 
     async def _call(self, caller: Any, rng: random.Random) -> None:
-        await self._workload.run(caller, rng, pause=0.6, impatience=1.5)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._workload.run_bursts, caller, random.Random(rng.random()))
+            await self._workload.run(caller, rng, pause=0.6, impatience=1.5)
 
     async def _call_on_node(self, rng: random.Random) -> None:
         while not await self._nodes.run_on(rng.choice(NODES), lambda each: self._call(each, rng)):
@@ -206,6 +209,7 @@ def run_seed(seed: int, faults: int = FAULTS, *, is_verbose: bool = False) -> Co
                 queue.on_busy_loop = nursery.cancel_scope.cancel
                 nodes = Nodes(nursery, queue, seed)
                 stack.enter_context(confined(nodes.network, seed))
+                stack.enter_context(counting_batches(nodes.totals))
                 # Digests take a thread each, which is slow. The scenario compares the journals.
                 stack.enter_context(patch("trioraft.manager.admin._checker.INTERVAL", 25.0))
                 stack.enter_context(warnings.catch_warnings())

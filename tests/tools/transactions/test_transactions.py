@@ -28,6 +28,7 @@ def test_histories_under_faults_are_strictly_serializable() -> None:
     assert totals["dead letters reported as retried"]
     assert totals["jobs that a message waited for"]
     assert totals["transactions that found a participant unavailable"]
+    assert totals["batches applied"] > totals["batches that found their object locked"] > 0
 
 
 @pytest.mark.slow

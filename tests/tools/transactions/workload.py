@@ -90,6 +90,22 @@ class Workload:
                     await self.call(caller, accounts, [self._draw_query(rng, rng.choice(plan)[0])])
             await trio.sleep(rng.uniform(0, pause))
 
+    async def run_bursts(self, caller: Any, rng: random.Random) -> None:
+        """Make concurrent calls of strict accounts, which form batches, until `is_stopping`."""
+        accounts = self.open(caller)
+
+        async def call(step: tuple[Any, ...], seconds: float) -> None:
+            with trio.move_on_after(seconds):
+                await self.call(caller, accounts, [step])
+
+        while not self.is_stopping:
+            name = rng.choice(self.strict)
+            async with trio.open_nursery() as nursery:
+                for draw in [self._draw_command] * 4 + [self._draw_query] * rng.choice((0, 3)):
+                    seconds = rng.random() if rng.random() < 0.2 else math.inf
+                    nursery.start_soon(call, draw(rng, name), seconds)
+            await trio.sleep(rng.uniform(0, 3))
+
     async def audit(self, caller: Any) -> Call:
         """Read all accounts in one transaction."""
         accounts = self.open(caller)
