@@ -72,6 +72,27 @@ async def test_every_caller_gets_its_result(virtual_time, monkeypatch, caller):
         assert calls_of(machine).exchange.transactions.outcome_bytes <= 3 * SIZE
 
 
+@pytest.mark.parametrize("is_member", [False, True])
+async def test_a_replica_that_lacks_the_call_is_asked_again(virtual_time, monkeypatch, is_member):
+    is_undecided, asked = _transactions.Transactions.is_undecided, set()
+
+    def lag_once(transactions, key):
+        if (is_known := is_undecided(transactions, key)) and key not in asked:
+            asked.add(key)
+            return False
+        return is_known
+
+    monkeypatch.setattr(_transactions.Transactions, "is_undecided", lag_once)
+    async with two_nodes(Files, Account) as world:
+        (files, bob), machine = world.objects, world.replica(1).machine
+        own = await world.lock(step(files.take), step(bob.add, 1))
+        taken = [world.start((machine if is_member else files).take) for _ in range(20)]
+        await eventually(lambda: len(asked) == 21)
+        await trio.sleep(1)
+        await world.unlock(own, *taken)
+        assert (own, taken) == ([(bytes(SIZE), 11)], [[bytes(SIZE)]] * 20)
+
+
 async def test_callers_at_a_follower_get_their_results(virtual_time):
     async with (
         running_cluster(nodes=3, groups=1, machine=Files) as cluster,

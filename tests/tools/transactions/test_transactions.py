@@ -21,6 +21,7 @@ from .account import JOBS, Account, StrictAccount
 from .scenario import run_seed
 
 
+@pytest.mark.time_limit(300)
 def test_histories_under_faults_are_strictly_serializable() -> None:
     totals = run_seed(0) + run_seed(1)
     assert totals["transactions that succeeded"]

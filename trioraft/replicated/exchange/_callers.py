@@ -120,9 +120,10 @@ async def _collect(caller: ObjectCaller, group: ObjectGroup, key: int, what: str
         OutcomeUnknownError: in place of any other error, which would mean that nothing happened.
     """
     advice = f"the {what} may or may not take effect, as a whole: read the state before a retry"
+    level: ReadLevel = "stale"  # an outcome never changes, so only its absence needs a barrier
     while True:
         try:
-            answer = await caller.wait(group, [f"{PREFIX}outcome", {"key": key}], "linearizable")
+            answer = await caller.wait(group, [f"{PREFIX}outcome", {"key": key}], level)
             outcome: bytes | None = open_answer(answer, (), "atomically", group.id)
         except BusyError:  # too many callers wait
             await trio.sleep(_BUSY_PAUSE)
@@ -130,10 +131,12 @@ async def _collect(caller: ObjectCaller, group: ObjectGroup, key: int, what: str
         except RaftError as error:
             reason = f"group {group.id} has accepted the {what}, and then failed ({error})"
             raise OutcomeUnknownError(reason, advice=advice) from error
-        if outcome is None:
+        if outcome is not None:
+            return outcome
+        if level != "stale":
             reason = f"group {group.id} no longer has the outcome of the {what}"
             raise OutcomeUnknownError(reason, advice=advice)
-        return outcome
+        level = "linearizable"
 
 
 async def run_in_line(caller: ObjectCaller, group: ObjectGroup, call: Call) -> bytes:

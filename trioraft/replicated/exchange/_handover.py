@@ -91,6 +91,11 @@ class Handover:
         if (slot := self._slots.get(key)) is not None:
             slot.outcome = outcome
 
+    def collect(self, key: int) -> bytes | None:
+        """Like `take`, but keep expecting a caller who asks before this replica has its call."""
+        slot = self._slots.get(key)
+        return None if slot is None or slot.outcome is None else self.take(key)
+
     def take(self, key: int) -> bytes | None:
         """Stop expecting a caller, and return the outcome that was held for it, if any."""
         slot = self._slots.pop(key, None)

@@ -156,7 +156,7 @@ class Transactions:
         may differ between replicas.
         """
         handover = self._machine._trioraft.handover
-        return (handover and handover.take(key)) or self.outcome(key)
+        return (handover and handover.collect(key)) or self.outcome(key)
 
     def is_undecided(self, key: int) -> bool:
         """Whether a transaction has the lock or is in line."""
@@ -424,9 +424,9 @@ class Transactions:
         level, calls.level, self._is_committing = calls.level, lock.level, True
         try:
             commands = [
-                (open_step(machine, step), at._replace(index=index, term=lock.term, time=lock.time))
+                (call, at._replace(index=index, term=lock.term, time=lock.time))
                 for index, step in enumerate(lock.steps, lock.first)
-                if not self._is_query(step)
+                if (call := open_step(machine, step)).version != QUERY_STEP
             ]
             run = partial(self._run_commands, commands, _uses_loop(machine))
             # One step of the event loop, so that no task sees a part of the transaction.
