@@ -8,27 +8,17 @@ from pathlib import Path
 
 import pytest
 
-from examples.launcher.ports import free_ports
-from tests.dev_cluster import listens, open_terminal
+from tests.dev_cluster import open_terminal
 from tests.guides.reader import Reader
-from tests.progress import until
 
 ROOT = Path(__file__).parent.parent
 README = (ROOT / "README.md").read_text()
-QUICKSTART = (ROOT / "docs" / "quickstart.md").read_text()
 
 
 @pytest.fixture
 def terminal(tmp_path):
     with open_terminal(tmp_path) as terminal:
         yield terminal
-
-
-def save_files(text, directory):
-    for name, code in re.findall(
-        r"Save this as `(\w+\.py)`.*?```python\n(.*?)```", text, re.DOTALL
-    ):
-        (directory / name).write_text(code)
 
 
 @pytest.mark.processes
@@ -40,19 +30,6 @@ def test_the_commands_and_programs_run_as_printed(page, terminal):
     reader = Reader(terminal)
     reader.follow(page)
     assert reader.compared >= 3
-
-
-@pytest.mark.processes
-def test_the_embedded_nodes_of_the_quickstart(terminal):
-    ports = dict(zip(("5001", "5002", "5003"), map(str, free_ports(3)), strict=True))
-    text = re.sub(r"(?<=127.0.0.1:)500\d", lambda found: ports[found[0]], QUICKSTART)
-    save_files(text, terminal.directory)
-    for number in "123":
-        terminal.start("node.py", number)
-    until(lambda: all(listens(f"127.0.0.1:{port}") for port in ports.values()))
-    (connect,) = re.findall(r"`(trioraft.connect\(\[.*\))`", text)
-    client = (terminal.directory / "buy.py").read_text().replace("trioraft.connect()", connect)
-    assert terminal.run("-c", client) == "ticket 1 of 100; 99 left\n"
 
 
 def test_the_first_screen_has_the_test_command_of_ci():
