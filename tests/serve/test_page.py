@@ -10,7 +10,7 @@ import trio
 import trioraft
 from tests.cli.kit import run
 from tests.serve.kit import ALONE, MINIMAL, SHOP, load, write
-from tests.test_pages import PAGES, blocks, run as run_page
+from tests.test_pages import PAGES, blocks
 from trioraft.serve._keys import TOP_KEYS
 from trioraft.serve._tables import TABLES
 
@@ -58,8 +58,17 @@ def test_file_variable_and_flag_mean_the_same(monkeypatch, tmp_path):
     assert values(base) == in_file
 
 
-async def test_the_program(capsys):
-    write(ALONE)
+def test_the_rights_of_the_cli_page_load():
+    [block] = blocks("cli.md", "toml")
+    assert load(f'tls_dir = "tls"\n{block.code}').clients == {
+        "ops": trioraft.Rights({"read", "operate"}),
+        "shop": trioraft.Rights({"command", "query"}, groups={"orders", "kv"}),
+        "lost-laptop": trioraft.Rights(()),
+    }
+
+
+async def test_a_program_runs_a_node_from_the_file():
+    config = trioraft.load_config(write(ALONE), overrides={"node_id": 1})
     with trio.fail_after(60):
-        await run_page(PAGE, {"trioraft": trioraft}, seconds=60)
-    assert capsys.readouterr().out == "[]\n"
+        async with trioraft.open_node(config) as manager:
+            assert await manager.list_groups() == []
