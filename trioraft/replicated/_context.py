@@ -79,7 +79,8 @@ class CommandContext(ApplyContext):
         """Call a command of another group, given by id or name, exactly once. Messages to one
         address are applied in the order in which they were sent. The result is discarded. Without
         `SentMessage.on_error`, the message waits while its target is a full `Queue`, and becomes a
-        dead letter of this group if it fails.
+        dead letter of this group if it fails. A message to an unknown name fails at once, and one
+        to an unknown id after all nodes have denied having it for 15 seconds.
 
         For a built-in type, name the value type, as in ``Queue[Mail].put``. A bare ``Queue.put``
         takes serializable values, but does not pass mypy.

@@ -132,7 +132,8 @@ class Replicated(StateMachine):
     exception. The replica retries the command when the node restarts. An `OSError` with
     ``EOVERFLOW``, ``ERANGE`` or ``EDOM`` and no file name is a result, because only arguments can
     cause it, as in `datetime.fromtimestamp`. So is an error by which the standard library reports a
-    bad argument, such as an unknown name of a time zone.
+    bad argument, such as an unknown name of a time zone. A node patches ``zoneinfo`` in its process
+    so that a very deep name is unknown too, and cannot overflow the stack.
 
     **Serializable values** are None, bool, 64-bit int, float, str, bytes, and lists, tuples and
     dicts of those. Dict keys cannot be containers. Arguments may nest 56 levels deep, and
