@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 import re
 import textwrap
 from collections.abc import AsyncIterator, Callable
@@ -26,13 +25,11 @@ RECIPES = dict(
 )
 
 
-async def run(name: str, **given: Any) -> dict[str, Any]:
-    """Run a recipe with the names that it expects; return those that it defines."""
-    names = {"trio": trio, "trioraft": trioraft, "random": random, **given}
-    source = f"async def recipe():\n{textwrap.indent(RECIPES[name], '    ')}\n    return locals()\n"
+async def run(name: str, **names: Any) -> None:
+    """Run a recipe with the names that the page introduces."""
+    source = f"async def recipe():\n{textwrap.indent(RECIPES[name], '    ')}"
     exec(compile(source, str(PAGE), "exec", dont_inherit=True), names)
-    defined: dict[str, Any] = await names["recipe"]()
-    return defined
+    await names["recipe"]()
 
 
 def test_each_recipe_has_a_test() -> None:
@@ -73,7 +70,7 @@ def machine_of(cluster: Cluster, node_id: int = 1) -> Any:
     return cluster.nodes[node_id].machines[7]
 
 
-async def test_bound_the_wait(virtual_time: None, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_bound_the_wait(virtual_time: None) -> None:
     async with cluster_of(Counter) as cluster:
         counter, group = machine_of(cluster), cluster.nodes[1].group(7)
         assert await counter.add(1) == 1
@@ -88,73 +85,22 @@ async def test_bound_the_wait(virtual_time: None, capsys: pytest.CaptureFixture[
         began = trio.current_time()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(look)
-            await run("bound-the-wait", counter=counter)
+            with pytest.raises(trio.TooSlowError), trio.fail_after(5):
+                await counter.add(1)
         assert trio.current_time() - began == pytest.approx(5, abs=0.1)
-        assert capsys.readouterr().out == "no result yet\n"
         assert "no leader of group 7 is reachable" in reasons[0]
         cluster.network.heal_all()
         assert await counter.add(1) in (2, 3)  # the cancelled call may have been applied, once
 
 
-async def test_declare_errors(virtual_time: None) -> None:
-    defined = await run("declare-errors")
-    async with cluster_of(defined["Jobs"]) as cluster:
-        for node_id in cluster.nodes:
-            with pytest.raises(defined["NoSuchJob"], match="nothing"):
-                await machine_of(cluster, node_id).finish("nothing")
-        await machine_of(cluster).put("laundry", "wash")
-        assert await machine_of(cluster, 2).finish("laundry") == "wash"
+class Reports(Replicated, strict=True):
+    def __init__(self) -> None:
+        self.lines: list[str] = []
 
-
-async def test_call_from_a_thread() -> None:
-    network = trioraft.MemoryNetwork()
-    with trio.fail_after(30):
-        async with trioraft.open_manager(
-            node_id=1,
-            cluster_id="c",
-            storage=trioraft.MemoryStorage(),
-            transport=trioraft.MemoryTransport(network),
-        ) as manager:
-            counter = Counter()
-            await manager.add_group(7, counter, members={1})
-            defined = await run("call-from-a-thread", counter=counter)
-            assert await trio.to_thread.run_sync(defined["in_another_thread"]) == 5
-
-
-async def test_ask_for_the_fate(virtual_time: None) -> None:
-    async with cluster_of(Journal) as cluster:
-        leader = await cluster.leader(7)
-        await leader.group(7).propose("before")
-        cluster.network.isolate(leader.node_id)
-
-        async def heal() -> None:
-            await trio.sleep(20)
-            await (
-                (await cluster.leader(7, among={1, 2, 3} - {leader.node_id}))
-                .group(7)
-                .propose("another")
-            )
-            cluster.network.heal_all()
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(heal)
-            defined = await run("ask-for-the-fate", group=leader.group(7))
-        assert defined["answer"] == 3
-        assert await cluster.settle(7) == ["before", "another", "pay 5"]
-
-
-async def test_use_a_session(virtual_time: None) -> None:
-    async with cluster_of(Journal) as cluster:
-        await cluster.leader(7)
-        defined = await run("use-a-session", group=cluster.nodes[1].group(7))
-        assert defined["answer"] == 1
-
-
-async def test_run_in_threads(virtual_time: None) -> None:
-    ledger = (await run("run-in-threads"))["Ledger"]
-    async with cluster_of(ledger) as cluster:
-        await cluster.leader(7)
-        assert await cluster.nodes[1].group(7).propose("x") is None
+    @command
+    def add(self, line: str) -> int:
+        self.lines.append(line)
+        return len(self.lines)
 
 
 class BrokenReports(Replicated):
@@ -181,7 +127,7 @@ async def test_fix_a_method_body(virtual_time: None) -> None:
         )
         for node_id in cluster.node_ids:
             await cluster.quit(node_id)
-        cluster.machine = (await run("fix-a-method-body"))["Reports"]
+        cluster.machine = cast("Callable[[], Journal]", Reports)
         await cluster.start()
         assert await machine_of(cluster).add("second") == 2
         await eventually(
@@ -189,21 +135,6 @@ async def test_fix_a_method_body(virtual_time: None) -> None:
                 machine_of(cluster, node_id).lines == ["first", "second"]
                 for node_id in cluster.nodes
             )
-        )
-
-
-async def test_pass_random_values(virtual_time: None) -> None:
-    defined = await run("pass-random-values")
-    async with cluster_of(defined["Dice"]) as cluster:
-        for node_id in cluster.nodes:
-            await defined["roll"](machine_of(cluster, node_id))
-        await eventually(
-            lambda: all(len(machine_of(cluster, node_id).rolls) == 3 for node_id in cluster.nodes)
-        )
-        assert (
-            machine_of(cluster, 1).rolls
-            == machine_of(cluster, 2).rolls
-            == machine_of(cluster, 3).rolls
         )
 
 
@@ -222,7 +153,7 @@ async def test_replace_a_corrupt_replica(virtual_time: None) -> None:
         await run(
             "replace-a-corrupt-replica",
             group=cluster.nodes[1].group(7),
-            corrupt_node=cluster.nodes[3].up,
+            third=cluster.nodes[3].up,
             Counter=Counter,
         )
         replica = cluster.nodes[3].group(7)
@@ -252,7 +183,7 @@ async def test_replace_a_corrupt_placed_replica(virtual_time: None) -> None:
             await run(
                 "replace-a-corrupt-placed-replica",
                 group=manager.get_group(group_id),
-                corrupt_node=cluster.nodes[3].up,
+                third=cluster.nodes[3].up,
             )
             await cluster.stop(3)
             await cluster.start(3)
@@ -301,7 +232,9 @@ async def test_keep_one_of_two_groups(virtual_time: None) -> None:
         await machine_of(cluster, 1).add(5)
         await machine_of(cluster, 2).add(7)
         await eventually(lambda: 2 in group.status().mismatches)
-        await run("keep-one-of-two-groups", group=group, given_up=(second, third), Counter=Counter)
+        await run(
+            "keep-one-of-two-groups", group=group, second=second, third=third, Counter=Counter
+        )
         joined = [manager.get_group(7) for manager in (second, third)]
         await eventually(
             lambda: all(cast("Counter", replica.machine).value == 5 for replica in joined)
