@@ -19,8 +19,7 @@ class Counter(Replicated):
 
     .. code-block:: python
 
-        visits = Counter()
-        await manager.add_group(8, visits, members={1, 2, 3})
+        visits = await cluster.create_group("visits", Counter)
         print(await visits.add())
     """
 

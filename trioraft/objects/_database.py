@@ -103,9 +103,9 @@ class ReplicatedDatabase(Replicated, is_base=True):
                 )
                 return found.fetchone()[0] or 0
 
-    ``await manager.add_group(7, Orders(), members={1, 2, 3})`` stores the database in the node's
-    data directory. It may be larger than memory. After a restart, only the commands that it lacks
-    are replayed.
+    ``await cluster.create_group("orders", Orders)`` stores the database in each member's data
+    directory. It may be larger than memory. After a restart, only the commands that it lacks are
+    replayed.
 
     Calls have the errors and guarantees of `Replicated`, with these differences:
 
@@ -113,7 +113,11 @@ class ReplicatedDatabase(Replicated, is_base=True):
       `sqlite3.Connection`, which is read-only in queries.
     - **A command that raises is rolled back.**
     - Queries run concurrently with commands, in other threads. Each sees a consistent snapshot.
-    - Commands and queries never block the event loop.
+    - Commands and queries never block the event loop. Commands share the node's `apply_threads`.
+      It has as many threads for the first running query of each group, and again for the others.
+    - Cancelling a query makes its running statement, and each later one, raise
+      `sqlite3.OperationalError`. Python code between statements is not interrupted.
+    - Stopping the node interrupts commands too. They are rolled back, and applied after a restart.
 
     **A command behaves as in SQLite, or is rejected with a reason.** `datetime('now')` and
     ``CURRENT_TIMESTAMP`` return the command's timestamp (`ApplyContext.time`). Anything that could
@@ -136,7 +140,13 @@ class ReplicatedDatabase(Replicated, is_base=True):
     blocking = True
 
     schema: ClassVar[Mapping[int, str]] = {}
-    """The SQL script that leads to each version, from 1."""
+    """The SQL script that leads to each version, from 1.
+
+    The first script runs on each replica before its first entry, and fails with `ConfigError` if it
+    is not deterministic. Its foreign keys are not checked. Its temporary objects and pragmas end
+    with it, except for ``auto_vacuum``, ``user_version`` and ``application_id``. If the node
+    restarts before the first entry, it runs again on the event loop, and fails after 10 s.
+    """
 
     _trioraft_options: ClassVar[Options] = Options()
 
@@ -180,6 +190,8 @@ class ReplicatedDatabase(Replicated, is_base=True):
         Args:
             directory: a directory for this replica only, created if missing; ``~`` is expanded. By
                 default, the files are in the node's data directory, and are removed with the group.
+                Empty a directory of your own before this member joins the group again, and after
+                ``trioraft restore``.
         """
         given = None if directory is None else absolute_path(directory, "the database's directory")
         self._trioraft_database = Database(given, self.schema.get(1, ""), self._trioraft_options)
@@ -199,6 +211,18 @@ class ReplicatedDatabase(Replicated, is_base=True):
     def db(self) -> sqlite3.Connection:
         """The database connection, for use in command and query bodies.
 
+        **Size limits.** A value or a result above ``result_bytes_max`` raises `sqlite3.DataError`.
+        A result counts 56 bytes per row, 40 per value, and the lengths of texts and blobs.
+
+        SQLite computes a whole row before it can be counted. So each value that a statement reads,
+        binds or computes is also limited to twice ``result_bytes_max`` divided by the statement's
+        width, but at least 64 KiB. A row thus takes at most about four times ``result_bytes_max``.
+
+        The width counts 1 for all distinct columns of one table, and 1 for each computed or
+        repeated column. It is estimated from the text and the schema, so it does not cover
+        intermediate values, generated columns, or oversized rows from an import. ``trioraft sql``
+        counts each value that its plan reads or computes, and has no minimum.
+
         Raises:
             RuntimeError: accessed outside a method body.
         """
@@ -213,7 +237,8 @@ class ReplicatedDatabase(Replicated, is_base=True):
     def database_path(self) -> Path:
         """The current database file. Other programs may read it, but must not write to it. The path
         changes after a received snapshot, an import or a vacuum. For a consistent copy, use
-        `copy_to`.
+        `copy_to`. Outside Linux, never open it in the node's process except through SQLite, because
+        closing it releases SQLite's locks.
         """
         return self._trioraft_database.path
 
@@ -228,6 +253,12 @@ class ReplicatedDatabase(Replicated, is_base=True):
         A command that would grow the database beyond the limit raises `QuotaExceededError` and
         changes nothing. Other commands, queries and migrations always work. Setting the first limit
         reads all rows, and other commands wait for that.
+
+        After that, a command pays for counting the rows that it touches. A whole table is counted
+        again after ``ALTER TABLE``, after a command that touches 100,000 of its rows, and after
+        ``REPLACE`` if it has a unique index that is partial or covers an expression, a generated
+        column or a ``NOT NULL DEFAULT`` column. A command is aborted once it has inserted more than
+        twice the limit plus 16 MiB.
 
         Raises:
             ConfigError: `bytes_max` is negative or not an integer.

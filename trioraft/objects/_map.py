@@ -105,12 +105,11 @@ class Map(WithQuota, Generic[V]):
 
     .. code-block:: python
 
-        users: Map[dict[str, str]] = Map()
-        await manager.add_group(7, users, members={1, 2, 3})
+        users = await cluster.create_group("users", Map)
         await users.put("ada", {"name": "Ada"})
         print(await users.get("ada"))
 
-    A ``Map[Order]``, created as ``Map[Order]()`` or opened as ``cluster.open(7, Map[Order])``,
+    A ``Map[Order]``, as in ``cluster.open("orders", Map[Order])`` or ``Map[Order]()``,
     converts its values at the caller. Writing a value that does not fit raises `WireError`, and
     reading one raises `StoredValueError`.
 
@@ -268,8 +267,11 @@ class Map(WithQuota, Generic[V]):
 
     @command
     def expire(self) -> float:
-        """Remove expired keys, and return the log time. You rarely need this: every command does
-        it, and readers and watchers call it when a key is due.
+        """Remove up to 50 expired keys, and return the log time. You rarely need this: every
+        command does it, and readers and watchers call it when a key is due.
+
+        A client without the ``command`` right cannot. Its reads omit expired keys, but its watches
+        report an expiry only after another caller's command.
         """
         self._begin()
         self._trioraft.notify(context_of(self).index, EXPIRY_TOPIC)
@@ -697,11 +699,17 @@ class Map(WithQuota, Generic[V]):
         To mirror the map, read `version`, then the keys, and then watch from that version. Changes
         between the two reads are delivered again, which is harmless.
 
+        The map retains its last 4,096 changes, up to 4 MiB. A watch can resume from an older
+        version if its prefix has been quiet since. The map tracks that in 256 key ranges, by the
+        first 64 bytes of a key, so it may confuse a prefix with busy neighbors.
+
         Args:
             prefix: report only keys with this prefix.
             after: start after this version. With None, the watch starts at about the time of this
                 call, and before later writes through this object. Await `Watch.start` if it must
-                not miss another caller's change that follows immediately.
+                not miss another caller's change that follows immediately. Otherwise, a client that
+                cannot reach the group within its `patience` starts at the first iteration, and a
+                lagging member may report slightly older changes.
 
         Iterating raises:
 

@@ -173,8 +173,7 @@ class Queue(WithQuota, Generic[V]):
 
     .. code-block:: python
 
-        mails: Queue[dict[str, str]] = Queue()
-        await manager.add_group(7, mails, members={1, 2, 3})
+        mails = await cluster.create_group("mails", Queue)
         await mails.put({"to": "ada@example.com"}, id="welcome-ada")
 
         while True:
@@ -185,7 +184,7 @@ class Queue(WithQuota, Generic[V]):
             except Exception:
                 logging.exception("job %s failed", job and job.id)
                 if job is None:  # the queue itself has failed
-                    await trio.sleep(1)
+                    await asyncio.sleep(1)
 
     A worker holds a lease on its job, which `work` renews. If the worker crashes or is partitioned,
     another one gets the job when the lease expires. **So a job may run twice**, even concurrently:
@@ -197,7 +196,7 @@ class Queue(WithQuota, Generic[V]):
     and becomes a dead letter. List those with `dead_letters`, and resolve them with `retry` or
     `remove`.
 
-    A ``Queue[Mail]``, created as ``Queue[Mail]()`` or opened as ``cluster.open(7, Queue[Mail])``,
+    A ``Queue[Mail]``, as in ``cluster.open("mails", Queue[Mail])`` or ``Queue[Mail]()``,
     converts the bodies at the caller. If a stored body does not fit, `take` and `work` count a
     failed attempt and raise `StoredValueError`. The next call gets the next job.
     """
@@ -215,7 +214,7 @@ class Queue(WithQuota, Generic[V]):
             return specialize(super().__class_getitem__(arguments), Queue, lambda: _TypedQueue)
 
     def __init__(self, size: int = 10_000, attempts: int = 5) -> None:
-        """Both arguments must be equal on all nodes.
+        """Both arguments must be equal on all nodes, and must never change for an existing group.
 
         Args:
             size: the maximum number of jobs including dead letters, up to a million. All are kept

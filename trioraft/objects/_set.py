@@ -24,8 +24,7 @@ class Set(WithQuota):
 
     .. code-block:: python
 
-        online = Set()
-        await manager.add_group(9, online, members={1, 2, 3})
+        online = await cluster.create_group("online", Set)
         await online.add("ada")
     """
 
