@@ -566,7 +566,8 @@ class SnapshotTaker:
             raise InvariantError(
                 f"index {index} of group {self._key} was applied and is not in its log"
             )
-        self._applier.numbers.forget(self._core.log.start.index)
+        if (numbers := self._applier.numbers).is_used:
+            numbers.forget(self._core.log.start.index)
         self._metadata = _ViewMetadata(
             EntryId(term, index),
             self._core.configuration_at(index),
