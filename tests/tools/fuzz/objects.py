@@ -36,6 +36,7 @@ from trioraft import (
     command,
     query,
 )
+from trioraft.group import Numbering
 from trioraft.manager.courier import _receiving
 from trioraft.manager.service import _plans
 from trioraft.objects import Counter, Lock, Map, Queue, Set
@@ -530,12 +531,19 @@ def _snapshots(*machines: Replicated) -> list[tuple[type[Replicated], Any]]:
     return [(type(each), decode_value(encode_value([*each.snapshot()]))) for each in machines]
 
 
+def read_numbers(record: Any) -> None:
+    numbers = Numbering.from_record(record)
+    index = numbers.horizon + 7
+    assert numbers.index_of(numbers.last_of(index)) == index
+
+
 TARGETS: Final = {
     "typed-value": Target(_plain(ORDER, PARCEL), read_plain, (WireError,), mutate_last),
     "typed-text": Target(TEXTS, read_plain, (WireError,), mutate_last),
     "command": Target(COMMANDS, apply_command, (), mutate_last),
     "built-in-command": Target(BUILT_IN, apply_command, (), mutate_last),
     "call-batch": Target(_batches_of_calls(BUILT_IN), apply_batch, (), mutate_last),
+    "call-numbers": Target([[9, {0: 0, 4: 3, 8: 130}, {2: 5}]], read_numbers, (WireError,), mutate),
     "query": Target(QUESTIONS, answer_question, (), mutate),
     "result": Target(_results(), open_result, (WireError, ResultError), mutate_last),
     "message-batch": Target(BATCHES, deliver, (), mutate_last),
