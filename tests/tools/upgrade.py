@@ -25,6 +25,9 @@ from tests.compat.rolling import upgrade_under_load
 
 def main(arguments: Sequence[str]) -> int:
     """Run the upgrades; return the exit status."""
+    launcher = [sys.executable, "examples/cluster.py", *arguments]
+    if {"-h", "--help"} & {*arguments}:
+        return subprocess.run(launcher, cwd=ROOT, check=False).returncode
     with tempfile.TemporaryDirectory(prefix="trioraft-") as directory:
         try:
             unpack(Path(directory))
@@ -37,7 +40,7 @@ def main(arguments: Sequence[str]) -> int:
         )
         calls = trio.run(upgrade_while_busy, Path(directory), LEVELS[RELEASES[-1]])
         print(f"upgraded with timers, locks and a prepared transaction: {calls} calls", flush=True)
-        command = [sys.executable, "examples/cluster.py", "--upgrade-from", directory, *arguments]
+        command = [*launcher, "--upgrade-from", directory]
         return subprocess.run(command, cwd=ROOT, check=False).returncode
 
 
