@@ -117,10 +117,15 @@ def check_call(
     return call.name.removeprefix(LIBRARY_PREFIX) if method.is_operation else None
 
 
-def check_batched(machine: Replicated, command: bytes) -> None:
-    """Like `check_call`, for a call in a batch. It must be a method that needs no further right."""
-    if _check_command(machine, CallCodec().decode(command)).is_operation:
+def check_batched(machine: Replicated, command: bytes) -> bool:
+    """Like `check_call`, for a call in a batch. It must be a method that needs no further right.
+    Return whether its arguments may need conversion.
+    """
+    method = _check_command(machine, call := CallCodec().decode(command))
+    if method.is_operation:
         raise ConfigError("an operation cannot be in a batch: send it alone")
+    body = method.bodies[call.version]
+    return machine._trioraft.checks_arguments and not body.is_exact(call.arguments)
 
 
 def _check_upgrade(

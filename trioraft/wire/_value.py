@@ -224,6 +224,8 @@ def decode_value(data: bytes | memoryview) -> Any:
                 pass
     elif data and _UNSIGNED.get(data[0]) == len(data):
         return data[0] if len(data) == 1 else int.from_bytes(data[1:], "big")
+    elif data == b"\xf6":  # the result of most commands
+        return None
     value = decode_strict(data, depth_max=VALUE_DEPTH_MAX)
     # Reject untagged CBOR that is not a serializable value: `undefined`, other simple values, and
     # containers as keys.
@@ -279,7 +281,8 @@ def _check(value: Any, depth: int) -> int:
         count = len(value)
         if kind is dict:
             for key in value:
-                if type(key) not in _SCALARS:
+                kind = type(key)
+                if kind not in _SCALARS and not (kind is int and _INT_MIN <= key <= _INT_MAX):
                     _check(key, 0)
             value = value.values()
         for item in value:

@@ -351,10 +351,10 @@ class NodeService:
             raise VersionError(f"group {group.id} takes no such batch: send its calls one by one")
         if (given := decode_batch(command)) is None:
             raise WireError("a session entry with sequence 0 must be a batch of calls")
-        converts, admitted = calls_of(machine).checks_arguments, {}
+        admitted = {}
         for sequence, call in given.items():
             try:
-                check_batched(machine, call)
+                converts = check_batched(machine, call)
                 own = self._converter.command(group, call, walk) if converts else call
                 if own is not call:
                     walk(check_batched, machine, own)
