@@ -15,7 +15,8 @@ level  adds
 5      strict groups, finished values, exact trials, the types of pathlib, ipaddress and numpy,
        secrets, the limit for wide SQL rows, dead letters, messages that wait for a full queue,
        timers that are due in the past, the marks of unavailable participants, the counters and
-       ephemeral keys of maps, revoked locks, and rejected jobs and logged sizes of queues
+       ephemeral keys of maps, revoked locks, rejected jobs and logged sizes of queues, batches and
+       call numbers
 =====  =============================================================================================
 
 A released level never changes, because entries must replay under the level they were logged at.

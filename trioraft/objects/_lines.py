@@ -59,7 +59,7 @@ class Ticket(NamedTuple):
 
     joined: int
     confirmed: int
-    """The log index at which the waiter was last heard from."""
+    """The `context.index` at which the waiter was last heard from."""
     owner: str
     ttl: float
 
@@ -70,9 +70,9 @@ class Line(TypedDict):
     tickets: dict[int, tuple[Any, ...]]
     """By key, in order of arrival."""
     offer: int
-    """The log index since which a slot is free for the first ticket, or 0."""
+    """The `context.index` since which a slot is free for the first ticket, or 0."""
     roll: int
-    """The log index at which the last roll call was opened, or 0."""
+    """The `context.index` at which the last roll call was opened, or 0."""
     roll_seconds: float
     """How long the open roll call lasts. 0 if it is closed."""
     shared_by: int

@@ -1,8 +1,9 @@
 """The state machine that `Lock`, `Semaphore` and `Election` share.
 
 Each name has a number of *slots* (``places`` in the API): one for a lock or an election, several
-for a semaphore. Each occupied slot has a record, whose *stamp* is the log index of the command that
-last wrote it, and so is unique. `_lines` orders the waiters, and `_acquiring` is the caller's side.
+for a semaphore. Each occupied slot has a record, whose *stamp* is the `context.index` of the
+command that last wrote it, and so is unique. `_lines` orders the waiters, and `_acquiring` is the
+caller's side.
 
 **Mutual exclusion** holds as long as the processes get CPU time, and nobody calls `revoke`:
 

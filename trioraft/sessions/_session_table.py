@@ -451,10 +451,9 @@ class SessionTable:
                 # constructor. Neither may stop the group.
                 with contextlib.suppress(Exception):
                     return None, rebuild_error(self._declared, description)
-        text = "the command was applied, once, and its answer was lost on the way"
         return None, ResultError(
-            f"{text}: it was too large to be kept for a second question, or is nothing that can be"
-            " told"
+            "the command was applied, once, and its answer was lost on the way: the result was too"
+            " large to be cached for a retry, or not serializable. Do not repeat the command"
         )
 
     # --- snapshots --------------------------------------------------------------------------------
