@@ -344,6 +344,21 @@ def test_pages_need_no_sphinx_extension(page):
     assert re.findall(r"\{[\w:]+\}`[^`\s]+`|^: .*", prose(PAGES[page]), re.MULTILINE) == []
 
 
+HISTORY = re.compile(
+    r"feature[\s-]+level|\blevels? \d|\b(?=\d*[a-f])(?=[a-f]*\d)(?:[\da-f]{7,12}|[\da-f]{40})\b",
+    re.IGNORECASE,
+)
+"""Matches feature levels and commit hashes, but not the JSON key `feature_level`."""
+
+
+@pytest.mark.parametrize("page", sorted(PAGES.keys() - {"support.md", "disk.md", "wire.md"}))
+def test_feature_levels_and_commits_stay_out_of_the_other_pages(page: str) -> None:
+    text = PAGES[page].read_text()
+    if page == "troubleshooting.md":  # it explains the messages that name a level
+        text = re.sub(r'^\| "[^|]*feature level.*', "", text, flags=re.MULTILINE)
+    assert HISTORY.findall(text) == []
+
+
 def test_the_reference_describes_each_name_once() -> None:
     names = re.findall(r"^\.\. auto\w+:: (.*)", (DOCS / "api.rst").read_text(), re.MULTILINE)
     assert [name for name in names if names.count(name) > 1] == []
