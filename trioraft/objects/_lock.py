@@ -77,10 +77,13 @@ class Semaphore(_Acquirable):
     the line. Any number of those delay the others by at most 1.25 * `ttl` in total.
     """
 
+    _trioraft_has_settings = True  # so a new group takes a snapshot at once
+
     def __init__(self, places: int) -> None:
         """
         Args:
-            places: the number of slots per name, up to 1,000. Must be equal on all nodes.
+            places: the number of slots per name, up to 1,000. Must be equal on all nodes, and
+                applies only to a new group.
         """
         super().__init__(places)
 

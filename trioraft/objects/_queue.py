@@ -207,6 +207,7 @@ class Queue(WithQuota, Generic[V]):
         QueueFullError,
     )
     _trioraft_counted = ("_jobs", "_dead")
+    _trioraft_has_settings = True  # so a new group takes a snapshot at once
 
     if not TYPE_CHECKING:
 
@@ -214,7 +215,7 @@ class Queue(WithQuota, Generic[V]):
             return specialize(super().__class_getitem__(arguments), Queue, lambda: _TypedQueue)
 
     def __init__(self, size: int = 10_000, attempts: int = 5) -> None:
-        """Both arguments must be equal on all nodes, and must never change for an existing group.
+        """Both arguments must be equal on all nodes, and apply only to a new group.
 
         Args:
             size: the maximum number of jobs including dead letters, up to a million. All are kept

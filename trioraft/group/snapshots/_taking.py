@@ -35,7 +35,7 @@ import trio
 
 from ..._errors import InvariantError, SnapshotError, WireError, explain
 from ..._machine import Digest
-from ..._types import EntryId, GroupKey, Index, Millis, NodeId
+from ..._types import PLACED_IDS, EntryId, GroupKey, Index, Millis, NodeId
 from ...core import Compaction, Configuration, SnapshotTaken, has_quorum
 from ...observe import SnapshotFailed, SnapshotSaved
 from ...sessions import Waiter
@@ -377,6 +377,17 @@ class SnapshotTaker:
         size = max(config.snapshot_bytes, weight)
         self.due_index, self.due_bytes = self._last.index + entries, self._bytes_then + size
         self._applier.call_bytes = size // entries  # a batched call counts like an entry
+        if not self._last.index and self._has_settings():
+            self.due_bytes = 1
+
+    def _has_settings(self) -> bool:
+        """Whether the initial state has constructor arguments that a deploy can change. They are
+        not in the log, so only an early snapshot keeps a replay from using the new ones.
+        """
+        # A named group is constructed without arguments, so only a subclass can pass any.
+        is_built_in = type(self._machine).__module__.startswith("trioraft.")
+        is_fixed = is_built_in and self._key.group_id in PLACED_IDS
+        return hasattr(self._machine, "_trioraft_has_settings") and not is_fixed
 
     def saved(self, at: EntryId) -> None:
         """Record a new snapshot, taken here or received, from which the next interval counts."""

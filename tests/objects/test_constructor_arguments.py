@@ -1,0 +1,61 @@
+"""A group keeps the constructor arguments that it was created with."""
+
+import pytest
+import trio
+
+from tests.client.kit import connect
+from tests.manager.cluster import running_cluster
+from tests.manager.deploys import kill_all
+from tests.manager.placement.test_placement import placing
+from trioraft import PlacementConfig
+from trioraft.objects import Queue, Semaphore
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
+
+@pytest.mark.parametrize("change", [{"size": 3}, {"attempts": 1}], ids=str)
+async def test_a_named_queue_keeps_its_jobs(change):
+    arguments = {}
+
+    class Mails(Queue):
+        def __init__(self):
+            super().__init__(**arguments)
+
+    config = PlacementConfig(objects=[Mails], directory=[1, 2, 3])
+    async with placing(3, placement=lambda _: config) as cluster, connect(cluster) as client:
+        with trio.fail_after(600):
+            queue = await client.create_group("mails", Mails)
+            for number in range(10):
+                await queue.put(number)
+            assert await queue.fail((await queue.take()).key)
+            await trio.sleep(1)
+            await kill_all(cluster)
+            arguments.update(change)
+            await cluster.start()
+            assert await queue.counts() == {"waiting": 10, "taken": 0, "dead": 0}
+
+
+async def test_an_embedded_queue_keeps_its_jobs():
+    size = 100
+    async with running_cluster(machine=lambda: Queue(size), nodes=1) as cluster:
+        with trio.fail_after(600):
+            for number in range(10):
+                await cluster.nodes[1].group(1).machine.put(number)
+            await trio.sleep(1)
+            await kill_all(cluster)
+            size = 3
+            await cluster.start()
+            assert (await cluster.nodes[1].group(1).machine.counts())["waiting"] == 10
+
+
+async def test_a_semaphore_keeps_its_holders():
+    places = 2
+    async with running_cluster(machine=lambda: Semaphore(places), nodes=1) as cluster:
+        with trio.fail_after(600):
+            for key in 1, 2:
+                await cluster.nodes[1].group(1).machine.acquire(ttl=100, owner=str(key))
+            await trio.sleep(1)
+            await kill_all(cluster)
+            places = 1
+            await cluster.start()
+            assert len(await cluster.nodes[1].group(1).machine.holders()) == 2
