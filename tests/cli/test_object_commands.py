@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import dataclasses
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
@@ -99,6 +100,35 @@ async def test_upgrade_makes_a_group_strict(tmp_path):
             assert "made strict, at version 1" in (await cli(tmp_path, "upgrade", "2")).out
             assert await pay_nobody() == (False, "98")
             assert "already at version 1" in (await cli(tmp_path, "upgrade", "2")).out
+
+
+def orders(*fields):
+    order = dataclasses.make_dataclass("Order", [(name, int, 0) for name in fields])
+
+    def add(self, order):
+        return sum(dataclasses.astuple(order))
+
+    add.__annotations__ = {"order": order, "return": int}
+    return order, type("Orders", (trioraft.Replicated,), {"add": trioraft.command(add)})
+
+
+async def test_upgrade_enables_a_new_field_once_all_members_have_it(tmp_path):
+    (old_order, old), (new_order, new) = orders("price"), orders("price", "tip")
+    with trio.fail_after(100):
+        async with node(tmp_path, 2, 1, new) as two, node(tmp_path, 3, 1, new):
+            async with node(tmp_path, 1, 1, old) as one:
+                await one.create_group("acme", old)
+                await one.open("acme", old).add(old_order(5))
+                ran = await cli(tmp_path, "upgrade", "acme")
+                assert (ran.code, "the code on node 1 is older" in ran.out) == (1, True)
+            async with node(tmp_path, 1, 1, new) as one:
+                await one.open("acme", new).add(new_order(5))
+                with pytest.raises(trioraft.VersionError, match="Order.tip"):
+                    await two.open("acme", new).add(new_order(5, 1))
+                ran = await cli(tmp_path, "upgrade", "acme")
+                assert "new fields enabled, at version 1\n1 group upgraded" in ran.out
+                assert await two.open("acme", new).add(new_order(5, 1)) == 6
+                assert "already at version 1" in (await cli(tmp_path, "upgrade", "acme")).out
 
 
 async def test_a_quota_is_set_shown_and_removed(tmp_path):

@@ -7,11 +7,13 @@ of its members.
 from __future__ import annotations
 
 from argparse import Namespace
+from contextlib import suppress
 
 import trio
 
 from .._errors import ConfigError, RaftError, TransportError
 from .._types import DIRECTORY, GroupId, NodeId
+from ..replicated import covers
 from ._connect import FoundGroup, Nodes, Report, find_group, open_nodes
 from ._defaults import NO_QUOTA
 from ._node import read_groups
@@ -45,7 +47,7 @@ async def upgrade(options: Namespace) -> int:
             if not options.json:
                 print_line(f"[{number}/{len(groups)}] group {group.label}: {_outcome(rows[-1])}")
     failed = sum(row["error"] is not None for row in rows)
-    raised = sum(row["before"] != row["after"] or "made_strict" in row for row in rows)
+    raised = sum(row["before"] != row["after"] or bool(_other_changes(row)) for row in rows)
     lines = [f"{counted(raised, 'group')} upgraded" + f", {failed:,} failed" * (failed > 0)]
     if missed:
         lines.append(f"{nodes(missed)} did not respond, and may have more groups: run this again")
@@ -81,6 +83,8 @@ async def _try_upgrade(cluster: Nodes, group: FoundGroup, options: Namespace) ->
             return row
         row["before"] = row["after"] = found["in_use"]
         newest = _newest(found["members"], found["in_use"], force=options.force)
+        if not newest and "fields" in found:
+            newest = await _with_new_fields(cluster, group, found["members"], force=options.force)
         if newest:
             connection = await cluster.any_of(newest)
             found = await connection.call("code-versions", group.id)
@@ -89,6 +93,8 @@ async def _try_upgrade(cluster: Nodes, group: FoundGroup, options: Namespace) ->
                 row["after"] = await connection.call("upgrade", group.id, options.force)
             if found.get("lacks_strictness"):
                 row["made_strict"] = True
+            if found.get("lacks_fields") and row["before"] == row["after"]:
+                row["enabled_fields"] = True
     except trio.TooSlowError:
         row["error"] = f"no result after {options.timeout:g} s; the upgrade may still complete"
     except RaftError as error:
@@ -107,16 +113,55 @@ def _newest(members: dict[NodeId, int | None], in_use: int, *, force: bool) -> l
         return []
     older = [node_id for node_id, known in members.items() if known and known < version]
     unknown = [node_id for node_id, known in members.items() if known is None]
+    if not force:
+        _check_members(f"not upgraded to version {version}", older, unknown)
+    return [node_id for node_id, known in members.items() if known == version]
+
+
+async def _with_new_fields(
+    cluster: Nodes, group: FoundGroup, members: dict[NodeId, int | None], *, force: bool
+) -> list[NodeId]:
+    """Like `_newest`, for fields and enum members that are not in use. They have no version that
+    members would announce, so each one is asked.
+    """
+    reports = dict[NodeId, Report]()
+    for node_id in members:
+        with suppress(RaftError):
+            connection = await cluster.any_of([node_id])
+            if "fields" in (found := await connection.call("code-versions", group.id) or {}):
+                reports[node_id] = found
+    # A replica that lags behind lacks fields that another one knows to be in use.
+    used = [each["fields"] for each in reports.values() if not each["lacks_fields"]]
+    new = {
+        node_id: each["fields"]
+        for node_id, each in reports.items()
+        if not any(covers(fields, each["fields"]) for fields in used)
+    }
+    if new and not force:
+        older = [
+            node_id
+            for node_id, each in reports.items()
+            if not all(covers(each["fields"], fields) for fields in new.values())
+        ]
+        _check_members("new fields not enabled", older, sorted(members.keys() - reports.keys()))
+    return [*new]
+
+
+def _check_members(refusal: str, older: list[NodeId], unknown: list[NodeId]) -> None:
     reasons = [
         *[f"the code on {nodes(older)} is older"] * bool(older),
         *[f"the code on {nodes(unknown)} is unknown (down, or an older trioraft)"] * bool(unknown),
     ]
-    if reasons and not force:
+    if reasons:
         raise RefusedError(
-            f"not upgraded to version {version}: {'; '.join(reasons)}. Start the new code there, or"
-            " pass --force, which stops replicas with older code"
+            f"{refusal}: {'; '.join(reasons)}. Start the new code there, or pass --force, which"
+            " stops replicas with older code"
         )
-    return [node_id for node_id, known in members.items() if known == version]
+
+
+def _other_changes(row: Report) -> str:
+    texts = {"made_strict": "made strict", "enabled_fields": "new fields enabled"}
+    return "".join(f"{text}, " for key, text in texts.items() if key in row)
 
 
 def _outcome(row: Report) -> str:
@@ -125,7 +170,7 @@ def _outcome(row: Report) -> str:
     if row["before"] is None:
         return "has no versions, because it is not a replicated object"
     if row["before"] == row["after"]:
-        return f"{'made strict,' if 'made_strict' in row else 'already'} at version {row['after']}"
+        return f"{_other_changes(row) or 'already '}at version {row['after']}"
     also = ", and made strict" if "made_strict" in row else ""
     return f"upgraded from version {row['before']} to {row['after']}{also}"
 

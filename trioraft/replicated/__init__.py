@@ -79,6 +79,7 @@ from ._converting import (
     is_exact as is_exact,
     needs_fields as needs_fields,
 )
+from ._fields import covers as covers
 from ._large import (
     are_large as are_large,
     in_thread_if_long as in_thread_if_long,

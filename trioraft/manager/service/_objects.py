@@ -9,7 +9,7 @@ import trio
 from ..._errors import ConfigError, OutcomeUnknownError
 from ..._types import GroupId
 from ...group import LocalGroup, RaftGroup, driver_of
-from ...replicated import Replicated, calls_of, library_method
+from ...replicated import Replicated, calls_of, covers, fields_in_code, library_method
 from .._parts import NodeParts
 from ._arguments import object_of, replica_of
 
@@ -56,12 +56,17 @@ async def current_object(parts: NodeParts, group_id: GroupId) -> dict[str, Any]:
 async def code_versions(parts: NodeParts, group_id: GroupId) -> dict[str, Any] | None:
     """Return the version in use, and the newest one in the code of each member, and whether an
     upgrade on this node would make the group strict. None: the group is not a replicated object.
+
+    If commands take typed arguments, add their fields in this node's code, and whether an upgrade
+    on this node would put any into use.
     """
     group = parts.replicas.get(group_id)
     if not isinstance(group.machine, Replicated):
         return None
     members = await driver_of(group).code_versions()
-    found = {"in_use": group.machine.version_in_use, "members": members}
+    found: dict[str, Any] = {"in_use": group.machine.version_in_use, "members": members}
+    if own := fields_in_code(type(group.machine)):
+        found |= {"fields": own, "lacks_fields": not covers(calls_of(group.machine).fields, own)}
     return found | {"lacks_strictness": True} if calls_of(group.machine).lacks_strictness else found
 
 
