@@ -50,11 +50,14 @@ class _Progress:
     """A progress line on standard error, if that is a terminal. Any other output erases it."""
 
     _width = 0
+    latest = ""
+    """The last text, even if it was not shown."""
 
     def __call__(self, path: str, bytes_read: int) -> None:
         self.show(f"{size(bytes_read)} read; {path}")
 
     def show(self, text: str) -> None:
+        self.latest = text
         if sys.stderr.isatty():
             text = printable(text)[-100:]
             sys.stderr.write("\r" + text.ljust(self._width))

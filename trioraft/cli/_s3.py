@@ -328,6 +328,7 @@ class _Object:
     async def upload(self, path: Path) -> None:
         await self.check_free()  # the backup may have taken hours
         size = (await trio.Path(path).stat()).st_size
+        progress.show(f"uploading to {self.url}")
         part_bytes = max(PART_BYTES, size // _PARTS_MAX + 1)
         # NB: a create-only write is sent in one piece, and so is held in memory.
         can_create = size <= PART_BYTES and os.environ.get("AWS_CONDITIONAL_PUT") != "disabled"

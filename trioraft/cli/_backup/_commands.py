@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import os
 import shlex
+import sys
 from argparse import Namespace
 from collections.abc import Mapping
 from contextlib import AsyncExitStack, suppress
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, Final
+
+import trio
 
 from ..._discovery import split_addresses
 from ..._errors import ConfigError, StorageError
 from ..._paths import expand_home
+from ..._tasks import beside
 from ..._types import GroupId
 from ...client import PLACED_IDS
 from ...storage import FileStorage, WalStorage
@@ -26,10 +30,13 @@ from .._output import (
     EXIT_UNUSABLE,
     CommandError,
     counted,
+    errors_as_json,
     finish,
     nodes,
     position,
     print_error,
+    print_stderr,
+    progress,
     size,
 )
 from .._recover import IN_DOUBT, directories_of
@@ -38,6 +45,16 @@ from ._back_up import back_up
 from ._contents import BackupFile, Contents, read_contents
 from ._restore import gaps_of, labels, lacks, make_cluster, name_groups
 
+_PROGRESS_INTERVAL: Final = 5.0
+
+
+async def _log_progress() -> None:
+    """Print the progress line periodically, where no terminal shows it and no program parses it."""
+    started = trio.current_time()
+    while not (sys.stderr.isatty() or errors_as_json.get()):
+        await trio.sleep(_PROGRESS_INTERVAL)
+        print_stderr(f"[{trio.current_time() - started:,.0f} s] {progress.latest or 'starting'}")
+
 
 async def back_up_groups(options: Namespace) -> int:
     if options.verify:
@@ -45,7 +62,7 @@ async def back_up_groups(options: Namespace) -> int:
             raise ConfigError("--verify takes only files: trioraft backup --verify FILE...")
         return await verify_files(options)
     _read_positionals(options)
-    async with AsyncExitStack() as stack:
+    async with beside(_log_progress), AsyncExitStack() as stack:
         target = await stack.enter_async_context(local_target(options.file))
         first = await stack.enter_async_context(connect(options))
         outcome = await back_up(
@@ -128,7 +145,7 @@ def _is_address(text: str) -> bool:
 
 async def verify_files(options: Namespace) -> int:
     try:
-        async with local_sources(options.verify) as paths:
+        async with beside(_log_progress), local_sources(options.verify) as paths:
             contents = await read_contents(paths)
     except StorageError as error:  # `main` would take it for the error of a node
         raise CommandError(str(error), EXIT_UNUSABLE, error) from error
@@ -169,7 +186,7 @@ async def verify_files(options: Namespace) -> int:
 async def restore(options: Namespace) -> int:
     targets = directories_of(options.into)
     files = [options.file, *options.more_files]
-    async with local_sources(files) as paths:
+    async with beside(_log_progress), local_sources(files) as paths:
         contents = await read_contents(paths)
         restored = await make_cluster(
             contents,
