@@ -448,7 +448,7 @@ class Counters:
     """A node's monotonically increasing counters, available as `MultiRaftManager.counters`."""
 
     proposals: int = 0
-    """Calls of `propose` that reached a group."""
+    """Proposals that reached a group. Each call in a batch counts as one."""
     forwards: int = 0
     """Requests forwarded to another node."""
     turns: int = 0

@@ -1,6 +1,7 @@
-"""Ranks a node's groups by size and by write rate, without any work on the write path.
+"""Ranks a node's groups by size and by write rate.
 
-- A group's **rate** is the growth of its log between two samples, which every replica sees.
+- A group's **rate** is the growth of its log between two samples, which every replica sees. An
+  entry with a batch counts once for each call.
 - Its **size** is that of its latest snapshot and its log on this node's disk. Sizes are measured
   only while reports are requested, and again only after the group has changed.
 """
@@ -18,6 +19,7 @@ import trio
 
 from ..._errors import RaftError
 from ..._types import DIRECTORY, EntryId, GroupId, Index
+from ...group import Driver
 from ...observe import Event, Instrument, RoleChanged, SnapshotSaved
 from .._config import NodeContext
 from .._hosting import Hosting
@@ -34,14 +36,18 @@ _BATCH: Final = 256
 """The number of groups measured without a pause."""
 
 
+def _writes(group: Driver) -> int:
+    return group.core.log.last_index + group.applier.extra_calls
+
+
 class GroupUsage(Instrument):
     """Finds the largest and the busiest groups of a node."""
 
     def __init__(self, given: NodeContext, hosting: Hosting, monitor: HealthMonitor) -> None:
         self._storage, self._hosting, self._monitor = given.storage, hosting, monitor
-        self._older: dict[GroupId, tuple[float, Index]] = {}
-        self._newer: dict[GroupId, tuple[float, Index]] = {}
-        """The last two samples: the time and the last index of each running group."""
+        self._older: dict[GroupId, tuple[float, int]] = {}
+        self._newer: dict[GroupId, tuple[float, int]] = {}
+        """The last two samples: the time and the `_writes` of each running group."""
         self._sizes: dict[GroupId, int] = {}
         self._measured_at: dict[GroupId, Index] = {}
         self._snapshots: dict[GroupId, tuple[EntryId, int]] = {}
@@ -53,7 +59,7 @@ class GroupUsage(Instrument):
         self.largest: list[tuple[GroupId, int]] = []
         """Sizes in bytes, largest first."""
         self.busiest: list[tuple[GroupId, float]] = []
-        """Log entries per second, highest first."""
+        """Writes per second, highest first."""
         given.announcer.add(self)
 
     def on_event(self, event: Event) -> None:
@@ -61,8 +67,8 @@ class GroupUsage(Instrument):
             self._snapshots[event.group_id] = event.at, event.size
             self._measured_at.pop(event.group_id, None)
         elif isinstance(event, RoleChanged) and event.group_id in self._hosting.running:
-            last_index = self._hosting.running[event.group_id].core.log.last_index
-            self._older.setdefault(event.group_id, (trio.current_time(), last_index))
+            writes = _writes(self._hosting.running[event.group_id])
+            self._older.setdefault(event.group_id, (trio.current_time(), writes))
 
     async def run(self) -> None:
         """Sample the logs' lengths, and finish the measurements that `update` leaves, until
@@ -84,7 +90,7 @@ class GroupUsage(Instrument):
         now, running = trio.current_time(), self._hosting.running
         known = self._older | self._newer
         self._older = {each: known[each] for each in known.keys() & running.keys()}
-        self._newer = {each.id: (now, each.core.log.last_index) for each in running.values()}
+        self._newer = {each.id: (now, _writes(each)) for each in running.values()}
         for gone in self._snapshots.keys() - running.keys() - self._sizes.keys():
             del self._snapshots[gone]
 
@@ -153,8 +159,8 @@ class GroupUsage(Instrument):
         now = self._ranked_at = trio.current_time()
         running = self._hosting.running
         rates = (
-            (group_id, (group.core.log.last_index - index) / max(now - then, 1))
-            for group_id, (then, index) in self._older.items()
+            (group_id, (_writes(group) - writes) / max(now - then, 1))
+            for group_id, (then, writes) in self._older.items()
             if (group := running.get(group_id)) is not None and group_id != DIRECTORY
         )
         sizes = (each for each in self._sizes.items() if each[0] != DIRECTORY and each[1])
