@@ -18,7 +18,7 @@ from trioraft import (
     PlacementError,
     TransportError,
 )
-from trioraft.client import _cluster
+from trioraft.client import _cluster, _connection
 from trioraft.manager._parts import NodeParts
 from trioraft.manager.service._methods import METHODS, Method
 
@@ -154,3 +154,26 @@ async def test_an_invalid_wait(wait: object) -> None:
     with pytest.raises(ConfigError, match="`wait` must be a finite number of seconds"):
         async with trioraft.connect("node-1:1", network=trioraft.MemoryNetwork(), wait=wait):
             pass
+
+
+@pytest.mark.parametrize("stall", [30, math.inf])
+async def test_nodes_that_are_too_slow_to_greet_are_retried_for_patience(
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch, stall: float
+) -> None:
+    greet = _connection.greet
+
+    async def greet_late(*arguments):
+        await trio.sleep_until(started + stall)
+        return await greet(*arguments)
+
+    async with placing(3) as cluster, connect(cluster, patience=60) as client:
+        started = trio.current_time()
+        monkeypatch.setattr(_connection, "greet", greet_late)
+        await cluster.crash(1, 2, 3)
+        await cluster.start()
+        if stall < 60:
+            await client.create_group("jobs", Jobs)
+        else:
+            with pytest.raises(TransportError, match="did not respond"):
+                await client.create_group("jobs", Jobs)
+            assert 60 <= trio.current_time() - started < 65

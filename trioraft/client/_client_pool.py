@@ -341,12 +341,13 @@ class ClientPool(ConnectionPool):
         """Call a method of the group directory on the best reachable node.
 
         Raises:
-            TransportError: no node is reachable.
+            TransportError: no node is reachable. One that accepts connections, but is too slow or
+                too busy to serve them, is retried for `patience`.
             NotLeaderError: there was no response within `patience`.
             OutcomeUnknownError: a request that is not idempotent was sent, but got no response.
         """
         failures = dict[Contact, Exception]()
-        is_sent = False
+        is_sent, overload = False, list[Exception]()
         timeout = max(self.patience, self.starting_until - trio.current_time())
         with trio.move_on_after(timeout):
             while True:
@@ -356,8 +357,15 @@ class ClientPool(ConnectionPool):
                     for error in failures.values():
                         if isinstance(error, GroupStoppedError):
                             raise error
-                    raise _unreachable([*failures.values(), *errors])
-                contact, is_sent = untried[0], True
+                    errors = [*failures.values(), *errors]
+                    is_dropped = untried and all(map(_is_transient, failures.values()))
+                    if not (is_dropped or any(map(_is_overload, errors))):
+                        raise _unreachable(errors)
+                    overload = errors
+                    failures.clear()
+                    await trio.sleep(_QUICK)
+                    continue
+                contact, is_sent, overload = untried[0], True, []
                 with trio.CancelScope() as scope:
                     if contact.is_cut_off and is_idempotent:
                         self._stranded.add(scope)
@@ -369,6 +377,8 @@ class ClientPool(ConnectionPool):
                         failures[contact], is_sent = error, False
                     finally:
                         self._stranded.discard(scope)
+        if overload:
+            raise _unreachable(overload)
         text = f"the group directory did not respond within {timeout:.3g} s"
         if is_sent and not is_idempotent:
             raise OutcomeUnknownError(text, advice="the request may still take effect")
@@ -383,6 +393,10 @@ def _is_transient(error: Exception | None) -> bool:
     if isinstance(error, TransportError):
         return error.kind in _TRANSIENT
     return error is None or isinstance(error, OutcomeUnknownError)  # the connection closed
+
+
+def _is_overload(error: Exception) -> bool:
+    return isinstance(error, TransportError) and error.kind in ("timeout", "busy")
 
 
 def _unreachable(errors: Collection[Exception]) -> TransportError:
