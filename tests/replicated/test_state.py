@@ -120,7 +120,9 @@ def test_attributes_missing_from_the_snapshot_get_initial_values() -> None:
 def test_a_snapshot_of_another_class_is_rejected() -> None:
     """Restoring it would add the other class's attributes to an empty object."""
     slotted = Slotted()
-    with pytest.raises(WireError, match=r"none of its attributes \(count, names, point, rows\)"):
+    with pytest.raises(
+        WireError, match=r"none of its attributes \(count, names, point, rows\). Start the node"
+    ):
         restored(slotted, Store().snapshot())
     assert slotted.x == 1
 

@@ -365,8 +365,8 @@ class Replicated(StateMachine):
         if initial and found and initial.keys().isdisjoint(found):
             raise WireError(
                 f"this snapshot is not from a {type(self).__name__}: `__init__` sets none of its"
-                f" attributes ({', '.join(sorted(found))}). Pass the group's original class to"
-                " add_group, or set them in `__init__`"
+                f" attributes ({', '.join(sorted(found))}). Start the node with the group's"
+                " original class, or set them in `__init__`"
             )
         attributes = {
             name: value for name, value in {**initial, **found}.items() if value is not GONE
