@@ -299,6 +299,29 @@ def test_a_floor_below_the_log_lowers_nothing(tmp_path: Path) -> None:
     assert old < alone(tmp_path / "off", after) < old + 10
 
 
+def test_a_node_warns_if_only_call_numbers_had_passed_the_floor(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def before(manager: trioraft.MultiRaftManager) -> int:
+        await machine(manager).put("first")
+        async with trio.open_nursery() as nursery:
+            for number in range(200):
+                nursery.start_soon(machine(manager).put, number)
+        await manager.get_group(1).read_barrier()
+        return manager.get_group(1).status().last_index
+
+    async def after(manager: trioraft.MultiRaftManager) -> int:
+        await reopen(manager, [Queue])
+        return (await machine(manager).take()).token
+
+    assert with_partner(tmp_path / "low", [Queue], before) < 150
+    shutil.copytree(tmp_path / "low", tmp_path / "high")
+    for home, floor in ("high", "1000"), ("low", "150"):
+        recover(tmp_path / home, "--token-floor", floor)
+        has_leapt = alone(tmp_path / home, after) > 2**32
+        assert has_leapt == ("passed the token floor" in caplog.text) == (home == "low")
+
+
 def test_tokens_rise_with_each_restore(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The same backup twice, a backup of a restored cluster, and that with the clock in 1970."""
     address = f"unix:{tmp_path}/s"

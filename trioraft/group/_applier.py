@@ -712,6 +712,15 @@ class Applier:
             self.numbers.shift = 0
             return result
         if boundary := boundary_in(entry):
+            # Only a replay finds the last call number, so the offline commands cannot report this.
+            if (last := boundary.last + self.numbers.lead) >= boundary.start:
+                self._host.announcer.warn(
+                    f"token floor {self._key.group_id}",
+                    "group %d had passed the token floor of its restore or recovery (up to %d), and"
+                    " continues 2**32 higher. Tokens repeat if the same data is used twice this"
+                    " way: pass a higher --token-floor",
+                    *(self._key.group_id, last),
+                )
             self.numbers.end_history(entry.index, boundary)
         end_history = getattr(self._machine, "_trioraft_end_history", None)
         if end_history and boundary:
