@@ -23,6 +23,29 @@ async with asyncio.TaskGroup() as tasks:
 assert copy == {"ada": {"name": "Ada"}, "rob": {"name": "Bob"}, "admin/bob": 0}
 """
 
+OVERTAKEN_MIRROR = """
+class Overtaken:
+    is_first = True
+
+    async def scan(self, after):
+        page = await users.scan(after=after)
+        if self.is_first:
+            self.is_first = False
+            await users.delete("admin/bob")
+            for _ in range(3):
+                await users.put_many({f"bulk/{n}": n for n in range(1000)})
+                await users.delete_prefix("bulk/")
+        return page
+
+source = Overtaken()
+source.version, source.watch = users.version, users.watch
+async with asyncio.TaskGroup() as tasks:
+    task = tasks.create_task(mirror(source, copy))
+    assert [await events.get(), await events.get()] == ["scanned", "scanned"]
+    task.cancel()
+assert [*copy] == ["ada", "rob"]
+"""
+
 ELECTION = """
 async def lead(token):
     events.put_nowait(token)
@@ -56,7 +79,7 @@ async with asyncio.TaskGroup() as tasks:
 def test_the_page_runs_as_printed(reader):
     reader.follow(PAGE, end="## Subclasses")
     # The page only defines its endless loops.
-    for code in (MIRROR, ELECTION, WORKER):
+    for code in (MIRROR, OVERTAKEN_MIRROR, ELECTION, WORKER):
         reader.run(code)
     reader.follow(PAGE, "## Subclasses")
     assert reader.compared == 16
