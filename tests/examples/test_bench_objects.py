@@ -45,7 +45,7 @@ def test_rounds_alternate_and_the_table_shows_medians(
 ) -> None:
     rate = Row("put", "/s", load(9000, 1000, 900, 2000, 1, 5000), 1.5)
     cost = Row("write", "ms", load(4, 60, 60, 4, 4, 60), 1.5, OWN, load(*[2] * 6))
-    batch = Row("batch", "/s", load(6000, 6000, 6000), 5, base=rate.load)
+    batch = Row("batch", "/s", load(6000, 6000, 6000), 5, base=rate.load, is_on_page=False)
     peer = Row("client", "/s", load(*[7] * 6), 1, "etcd", others=(BEFORE, "etcd"))
     result = run(monkeypatch, tmp_path, rate, cost, batch, peer)
     assert scenario.table(result).splitlines()[2:6] == [
@@ -56,7 +56,7 @@ def test_rounds_alternate_and_the_table_shows_medians(
     ]
     page = scenario.table(result, for_page=True)
     assert page.splitlines()[2:4] == ["| put | 2,000/s |  |", "| write | 4 / 2 ms | 2.00× |"]
-    assert not {"before", "before:", "target"} & {*page.split()}
+    assert not {"before", "before:", "target", "batch"} & {*page.split()}
     assert result["targets"] == {"put": True, "write": False, "batch": True}
 
 

@@ -1,4 +1,4 @@
-"""The built-in replicated types. They are ordinary subclasses of `trioraft.Replicated`.
+"""The built-in replicated types. They subclass `trioraft.Replicated`, and use its internals.
 
 - `_map`: `Map`, with `_batches`, `_ephemeral`, `_history`, `_watch` and the `_map_*` modules.
 - `_contents`: `MapContents`. `_sharded_map`: `ShardedMap`.

@@ -38,6 +38,8 @@ class Row:
     """The load of the divisor, if it differs."""
     others: tuple[str, ...] = (BEFORE,)
     """The other systems that are measured, if they are available."""
+    is_on_page: bool = True
+    """False if the manual has the figure in another row or table."""
 
     def loads(self, system: str) -> tuple[Load, ...]:
         """Return the loads in a system's cell."""
@@ -66,6 +68,7 @@ class Row:
             "against": self.against,
             "target": f"{'at least' if self.unit == '/s' else 'at most'} {self.target:.3g}",
             "is_reached": is_reached,
+            "is_on_page": self.is_on_page,
         }
 
 
@@ -117,7 +120,13 @@ def sections() -> dict[str, list[Row]]:
             client("one get at a time, p50", Calls("asyncio", "get", 1, "p50_ms"), 1),
         ],
         "sequence": [
-            Row(f"asyncio client: {name} in sequence", "/s", Calls("asyncio", name, 1), 0.9)
+            Row(
+                f"asyncio client: {name} in sequence",
+                "/s",
+                Calls("asyncio", name, 1),
+                0.9,
+                is_on_page=False,
+            )
             for name in ("put", "get")
         ],
         "lease": [
@@ -147,6 +156,7 @@ def sections() -> dict[str, list[Row]]:
             Row(f"transactions in {PAIRS} disjoint pairs", "/s", Transactions("pairs"), 1.25),
         ],
         "leader": [
+            Row("`Map.put` on the leader, 500 in flight", "/s", put, 0.9),
             Row("`Map.get` on the leader, 500 in flight", "/s", Calls("leader", "get", 500), 0.9),
             Row(
                 f"keys by `put_many`, 20 calls of {BATCH_KEYS} in flight",
@@ -165,7 +175,10 @@ def sections() -> dict[str, list[Row]]:
         ],
         "snapshot": [Row(f"snapshot of a map with {KEYS:,} keys", "s", Snapshot(KEYS), 1.1)],
         "propose": [
-            *(Row(f"raw `propose`, {name}", "/s", load, 0.9) for name, load in raw.items()),
+            *(
+                Row(f"raw `propose`, {name}", "/s", load, 0.9, is_on_page=False)
+                for name, load in raw.items()
+            ),
             Row(
                 "`Map.put` on the leader / raw `propose`, 500 in flight",
                 "/s",
@@ -173,6 +186,7 @@ def sections() -> dict[str, list[Row]]:
                 0.33,
                 OWN,
                 raw["500 in flight"],
+                is_on_page=False,
             ),
         ],
     }

@@ -147,6 +147,8 @@ def table(result: dict[str, Any], *, for_page: bool = False) -> str:
     }
     cells = [["load", *versions, "ratio", "target"]]
     for row in result["rows"]:
+        if for_page and not row["is_on_page"]:
+            continue
         figures = (_cell(row["figures"].get(name, []), row["unit"]) for name in versions)
         against = "" if row["against"] == OWN else f" {row['against']}"
         has_ratio = row["ratio"] is not None and row["against"] in versions
