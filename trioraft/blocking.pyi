@@ -12,9 +12,9 @@ from opentelemetry.trace import Tracer
 from trioraft._machine import StateMachine
 from trioraft._types import EntryId, GroupId, GroupKey, Index, NodeId
 from trioraft.bridge import Portal as _Portal, open_http_blocking as open_http, timeout
-from trioraft.client._group import RemoteTail
 from trioraft.client._letters import DeadLetter
 from trioraft.client._placed import PlacedGroup, PlannedMove
+from trioraft.client._tail import RemoteTail
 from trioraft.core import GroupConfig
 from trioraft.group import AppliedEntry, Reset
 from trioraft.group._group import RaftGroup

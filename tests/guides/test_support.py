@@ -6,7 +6,7 @@ import trio
 
 from tests.compat.releases import RELEASES, ROOT
 from trioraft._features import FEATURE_LEVEL
-from trioraft.client._group import RemoteTail
+from trioraft.client._tail import RemoteTail
 from trioraft.objects import Map
 from trioraft.replicated import calls_of
 from trioraft.testing import raft_cluster

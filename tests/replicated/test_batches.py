@@ -21,7 +21,7 @@ from trioraft import (
     query,
     step,
 )
-from trioraft.client._group import RemoteTail
+from trioraft.client._tail import RemoteTail
 from trioraft.group import _applier
 from trioraft.objects import Map, Queue
 from trioraft.replicated import Call, _journal, _replicated, calls_of, open_answer

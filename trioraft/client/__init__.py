@@ -19,6 +19,7 @@ Modules:
 
 - `_cluster`: `connect` and `Cluster`, the public API.
 - `_proxies`: opens proxies by name or id. Nodes use it too, for groups that they do not host.
+- `_tail`: iterates over a group's applied entries.
 - `_locate`: looks up named groups. `_placed` has their value types.
 - `_sharded`: sharded maps over named groups.
 - `_letters`: lists, retries and drops dead letters.

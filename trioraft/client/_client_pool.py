@@ -211,7 +211,8 @@ class ClientPool(ConnectionPool):
         dial = None
         while (contact := self._contact_at(address)) is None:
             gateway = self._gateway_to(address)
-            dial = dial or self._dial_soon(address, is_needed=gateway is None)
+            if dial is None or self.has_ended:
+                dial = self._dial_soon(address, is_needed=gateway is None)
             if gateway is not None and (dial.is_over or trio.current_time() >= dial.relay_at):
                 return RelayedLink(gateway.connection, self._ids[address])
             if dial.is_over:

@@ -32,13 +32,14 @@ from ..transport import MemoryNetwork, TcpTransportConfig, TlsConfig, parse_addr
 from ._client_pool import ClientPool
 from ._connection import DEFAULT_CONFIG, connect_node
 from ._deprecated import DeprecatedClusterMembers
-from ._group import RemoteGroup, RemoteTail
+from ._group import RemoteGroup
 from ._letters import DeadLetter, GroupLetters
 from ._locate import read_group
 from ._moves import follow_moves, read_move
 from ._placed import PlacedGroup, PlannedMove, check_name
 from ._proxies import Proxies, check_class, check_target
 from ._sharded import ShardedMaps
+from ._tail import RemoteTail
 
 T = TypeVar("T", bound=Replicated)
 V = TypeVar("V")

@@ -18,11 +18,10 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import count
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, TypeVar
 
 import attrs
 import trio
@@ -41,18 +40,16 @@ from .._errors import (
     SessionExpiredError,
     TransportError,
     UnknownMethodError,
-    WireError,
     explain,
 )
-from .._types import EntryId, GroupId, GroupKey, Index, NodeId
-from ..group import AppliedEntry, ReadLevel, Reset, StaleRead
+from .._types import GroupId, GroupKey, Index, NodeId
+from ..group import ReadLevel, StaleRead
 from ..replicated import (
     Call,
     CallCodec,
     Replicated,
     are_large,
     calls_of,
-    in_thread_if_long,
     pack_anywhere,
 )
 from ..sessions import (
@@ -154,6 +151,10 @@ class RemoteGroup:
         self._members: dict[NodeId, str] = {}
         self.key: GroupKey | None = None
         """The key of the incarnation that was found most recently."""
+        self.generation = 0
+        """Counts the incarnations that were found, also one with the same key in a new cluster."""
+        self._stores: list[int] = []
+        """Digests of the cluster's store ids. A restored or re-created cluster has none of them."""
         self._search_lock = trio.Lock()
         self._last_failure: tuple[float, RaftError] | None = None
         """The time and the error of the last failed search for a route."""
@@ -188,6 +189,7 @@ class RemoteGroup:
         self.name = self.name or parent.name
         if self.key in (None, parent.key):
             self.key, self._seen = parent.key, max(self._seen, parent._seen)
+            self._stores = self._stores or parent._stores
 
     @property
     def _label(self) -> str:
@@ -635,8 +637,15 @@ class RemoteGroup:
 
     def _adopt(self, connection: Link, info: dict[str, Any], *, is_local: bool) -> Route:
         """Check and record what a node has reported about the group, and return the route."""
+        # NB: a new cluster at the same addresses uses the same group and session ids again.
+        if self.name is not None and info.get("name") not in (None, self.name):
+            self.is_deleted = self._is_bound
+            raise self._deleted_error()
         key = GroupKey(self.id, info["incarnation"])
-        if key != self.key:  # the group was re-created, so cached indexes and versions are invalid
+        known, self._stores = self._stores, info.get("stores", self._stores)
+        if key != self.key or (known and {*known}.isdisjoint(self._stores)):
+            # The group was re-created, so the session, cached indexes and versions are invalid.
+            self.generation += 1
             self.key, self._seen, self._seen_before = key, 0, max(self._seen, self._seen_before)
             if self._stub is not None:
                 calls_of(self._stub).caller.forget_group()
@@ -698,8 +707,8 @@ class _SessionSender:
     def __init__(self, group: RemoteGroup) -> None:
         self._group = group
         self.retry: Final = group.retry
-        self._opened: tuple[GroupKey, int] | None = None
-        """The incarnation in which the session was opened, and the session id."""
+        self._opened: tuple[int, int] | None = None
+        """The generation in which the session was opened, and the session id."""
 
     async def ask(self, payload: bytes) -> Any:
         """Send one session entry to the leader, without retries.
@@ -709,68 +718,17 @@ class _SessionSender:
                 another client.
         """
         route = await self._group.find()
-        if self._opened is not None and self._opened[0] != route.key:
+        if self._opened is not None and self._opened[0] != self._group.generation:
             raise SessionExpiredError(self._opened[1])
+        generation = self._group.generation
         answer = await self._group.ask(route, _SESSION, payload)
         if self._opened is None:  # the first response is the session id
-            self._opened = route.key, answer
+            self._opened = generation, answer
         return answer
 
     async def send(self, payload: bytes, token: Token) -> None:
         """See `Asking.send`, and `ask` for the errors."""
         route = await self._group.find()
-        if self._opened is not None and self._opened[0] != route.key:
+        if self._opened is not None and self._opened[0] != self._group.generation:
             raise SessionExpiredError(self._opened[1])
         await route.connection.ask(route.key, _SESSION, payload, token)
-
-
-class RemoteTail:
-    """An endless iterator over a group's applied entries, for one task. It needs no closing."""
-
-    def __init__(self, group: RemoteGroup, after: Index) -> None:
-        self._group, self._after = group, after
-        self._ready: deque[AppliedEntry | Reset] = deque()
-        self._key: GroupKey | None = None
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> AppliedEntry | Reset:
-        """Wait for the next applied entry, and return it or a `Reset`.
-
-        Raises:
-            RaftError: no node could serve the request within `patience`.
-
-        *Cancellation:* no entry is skipped.
-        """
-        self._group.loop_guard.check("Cluster.tail")
-        if self._ready:
-            await trio.lowlevel.checkpoint()
-        while not self._ready:
-            self._ready.extend(await self._group.retry(self._fetch))
-        entry = self._ready.popleft()
-        self._after = entry.index if isinstance(entry, AppliedEntry) else entry.snapshot.index
-        return entry
-
-    async def _fetch(self) -> list[AppliedEntry | Reset]:
-        connection, rows = await self._group.member(), []
-        before, self._key = self._key, self._group.key
-        if before not in {None, self._key}:  # the group was re-created: start over
-            return [Reset(EntryId(0, 0))]
-        # NB: a partitioned member receives no entries, so time out and try the next one.
-        with trio.move_on_after(_REFRESH_INTERVAL):
-            key = self._key or GroupKey(self._group.id)
-            rows = await connection.call("tail", key.group_id, self._after, key.incarnation)
-        size = sum(len(part) for row in rows for part in row if type(part) is bytes)
-        return await in_thread_if_long(size, lambda: [*map(_read_entry, rows)])
-
-
-def _read_entry(row: Any) -> AppliedEntry | Reset:
-    match row:
-        case [int(index), int(term), None]:
-            return AppliedEntry(index, term, False)
-        case [int(index), int(term), bytes(command)]:
-            return AppliedEntry(index, term, True, CallCodec().decode(command))
-        case [int(index), int(term)]:
-            return Reset(EntryId(term, index))
-    raise WireError("the node sent a malformed log entry")

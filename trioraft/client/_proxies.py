@@ -62,7 +62,8 @@ class Proxies:
         check_class(kind)
         check_target(target)
         opened = self._opened.get(target)
-        if opened is None:
+        # An id has another name only if the cluster was replaced.
+        if opened is None or (name and {each.name for _, each in opened.values()} - {None, name}):
             opened = self._opened[target] = _Opened()
         if kind not in opened or opened[kind][1].is_deleted:
             stub = make_stub(kind)

@@ -10,6 +10,7 @@ from ..._errors import ConfigError, OutcomeUnknownError
 from ..._types import GroupId
 from ...group import LocalGroup, RaftGroup, driver_of
 from ...replicated import Replicated, calls_of, covers, fields_in_code, library_method
+from ...wire import store_digest
 from .._parts import NodeParts
 from ._arguments import object_of, replica_of
 
@@ -30,7 +31,10 @@ def describe_object(parts: NodeParts, group_id: GroupId) -> dict[str, Any]:
         driver_of(group).requests.seek_leader()
     addresses, exchange = parts.book.addresses(), calls_of(machine).exchange
     lock = exchange and exchange.transactions.locked()
+    stores = {parts.identity.store_id, *map(parts.book.store_of, addresses)}
     return {
+        "name": parts.directory.name_of(group_id),
+        "stores": sorted(store_digest(store) for store in stores if store),
         "incarnation": group.key.incarnation,
         "class": type(machine).__name__,
         "version": machine.version_in_use,
