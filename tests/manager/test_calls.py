@@ -393,12 +393,14 @@ class TestAnswers:
                     cluster.network.heal_all()
                 return answers[0], (await cluster.settle()).count("once")
 
-    async def test_a_lost_result_is_returned_from_the_cache(self, virtual_time: None) -> None:
-        assert await self.lose_answer(200_000) == (b"x" * 200_000, 1)
+    @pytest.mark.parametrize("size", [200_000, 400_000])
+    async def test_a_lost_result_is_returned_again(self, virtual_time: None, size: int) -> None:
+        assert await self.lose_answer(size) == (b"x" * size, 1)
 
     async def test_a_lost_result_too_large_to_cache_raises_result_error(
-        self, virtual_time: None
+        self, virtual_time: None, monkeypatch: pytest.MonkeyPatch
     ) -> None:
+        monkeypatch.setattr("trioraft.sessions._session_table._HELD_BYTES_MAX", 300_000)
         answer, count = await self.lose_answer(400_000)
         assert isinstance(answer, ResultError)
         assert "applied, once" in str(answer)

@@ -218,13 +218,39 @@ async def test_calls_stay_in_order_when_callers_leave_or_send_alone(where):
 @everywhere
 async def test_results_may_exceed_a_frame_and_the_cache_together(where):
     async with running(config=GroupConfig()) as cluster:
-        count = 12 if where == "client" else 20  # a node queues only 16 MiB for a client
+        count = 40  # a node queues only 16 MiB for a client
         board, sizes = caller_of(cluster, where), [1 << 20] * count + [5, 100_000] * 5
         await board.pin(0)
         assert [*map(len, await gather(board.blob, sizes))] == sizes
         assert len(await board.keys()) == count + 11
         assert largest_batch(cluster) >= count + 9
+        await board.pin(0)  # acknowledges the results
         assert group_of(cluster)._driver.applier._sessions._held_bytes == 0
+
+
+@pytest.mark.slow
+async def test_the_workers_of_one_client_take_large_jobs_at_once():
+    async with running(Queue, config=GroupConfig()) as cluster:
+        queue = caller_of(cluster, "client")
+        for _ in range(32):
+            await queue.put(bytes(1 << 20))
+        jobs = await gather(queue.take, [60] * 32)
+        assert [(len(job.body), job.attempt) for job in jobs] == [(1 << 20, 1)] * 32
+
+
+@pytest.mark.parametrize("size", [100_000, 300_000])
+def test_results_are_held_within_a_limit_until_acknowledged(size, monkeypatch):
+    monkeypatch.setattr(_session_table, "ANSWER_BYTES_MAX_OF_GROUP", 0)
+    monkeypatch.setattr(_session_table, "_HELD_BYTES_MAX", 2 * size)
+    table, result, runs = SessionTable(()), (bytes(size), None), []
+    apply = partial(table.apply, 1, run=lambda command: runs.append(command) or result)
+    apply(encode_open(10))
+    for sequence in (1, 2, 3, 1, 2, 1, 2):
+        assert apply(encode_call(1, sequence, 0, b"a")) == result
+    assert isinstance(apply(encode_call(1, 3, 0, b"a"))[1], trioraft.ResultError)
+    for _ in range(2):
+        assert apply(encode_call(1, 4, 3, b"a")) == result
+    assert (len(runs), table._held_bytes) == (4, size)
 
 
 def test_the_results_of_a_dead_caller_make_room(monkeypatch):

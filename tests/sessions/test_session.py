@@ -247,9 +247,13 @@ class TestWindow:
         assert session._window == WINDOW_MAX
 
     @pytest.mark.parametrize(
-        "answer", [b"x" * ANSWER_BYTES_MAX, b"x" * 10 * ANSWER_BYTES_MAX, {"of": "any size"}]
+        "answer, window",
+        [(b"x" * ANSWER_BYTES_MAX, 128), (b"x" * 10 * ANSWER_BYTES_MAX, 16), ({"of": "any"}, 128)],
+        ids=["cached", "held", "unknown"],
     )
-    async def test_a_large_result_shrinks_the_window_at_once(self, answer: Any) -> None:
+    async def test_a_large_result_shrinks_the_window_at_once(
+        self, answer: Any, window: int
+    ) -> None:
         group = FakeGroup()
         session = group.session()
         with trio.fail_after(10):
@@ -258,7 +262,17 @@ class TestWindow:
             assert session._window == WINDOW_MAX
             group.answers = [answer]
             await session.propose("x")
-            assert session._window == 128
+            assert session._window == window
+
+    async def test_a_cancelled_command_does_not_block_the_smallest_window(self) -> None:
+        group, answer = FakeGroup(holds={1: trio.Event()}), bytes(4 << 20)
+        session = group.session()
+        with trio.move_on_after(0):
+            await session.propose("x")
+        with trio.fail_after(10):
+            for _ in range(100):
+                group.answers = [answer]
+                assert await session.propose("x") is answer
 
     async def test_commands_beyond_the_window_are_sent_in_order(self) -> None:
         seed = random.randrange(1 << 30)

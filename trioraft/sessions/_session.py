@@ -9,7 +9,7 @@ applies it only once (`SessionTable`).
   the group can discard them.
 - Commands in flight lie within a *window* of sequence numbers, sized to bound the memory of their
   cached results. A session first assumes the largest cacheable result, and then adapts to the sizes
-  that it sees. A list or dict counts as the largest, because its size is unknown here.
+  that it sees. A list or dict counts as that size, because its own is unknown here.
 """
 
 from __future__ import annotations
@@ -70,9 +70,10 @@ class Asking(Protocol):
 
 
 CLAIMS: Final = 64
-"""The result of a cancelled command stays cached for this many further commands. That is less than
-the smallest window, so a cancelled command never blocks another.
-"""
+"""The result of a cancelled command stays cached for this many further commands."""
+
+_WINDOW_MIN: Final = 16
+"""The smallest window. A group can hold this many results of the default frame size."""
 
 WINDOW_MAX: Final = ANSWERS_MAX // 2
 """The largest window, from the oldest sequence number in flight to the newest."""
@@ -235,7 +236,7 @@ class Session:
         if not self.id and not self._is_opening:
             await self._open()
         self._advance()
-        while not self.id or sequence - self._oldest >= self._window:
+        while not self.id or sequence > self._window_end:
             waiter = Waiter()
             self._waiting.add(sequence, waiter)
             try:
@@ -265,11 +266,17 @@ class Session:
     def _wake_window(self) -> None:
         """Wake the commands that are now within the window."""
         self._advance()
-        self._waiting.reach(self._oldest + self._window - 1)
+        self._waiting.reach(self._window_end)
+
+    @property
+    def _window_end(self) -> int:
+        """The last sequence number that may be sent. A cancelled command never blocks another."""
+        return self._oldest + max(self._window - 1, CLAIMS if self._oldest in self._given_up else 0)
 
     def _fit_window(self, size: int) -> None:
         """Adapt the window to a result of `size` bytes. It shrinks at once and grows gradually."""
-        self._answer_bytes = max(min(size, ANSWER_BYTES_MAX), self._answer_bytes * 7 // 8, _SMALL)
+        size = min(size, _CACHE_BYTES // _WINDOW_MIN)
+        self._answer_bytes = max(size, self._answer_bytes * 7 // 8, _SMALL)
         self._window = _CACHE_BYTES // self._answer_bytes
 
     # --- finished commands ------------------------------------------------------------------------

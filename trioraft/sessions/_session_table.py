@@ -31,6 +31,8 @@ Rules:
   error message. Eviction therefore goes by the number of results, which is the same everywhere.
 - Memory is bounded separately. Beyond `ANSWER_BYTES_MAX_OF_GROUP` the oldest results are discarded,
   but the table still records that their commands were applied.
+- A response may have no room for a result, and a node drops responses in a burst. So `bytes`
+  results are also *held* until they are acknowledged: in memory only, with a larger limit.
 """
 
 from __future__ import annotations
@@ -125,16 +127,16 @@ recently used session is never evicted.
 """
 
 ANSWER_BYTES_MAX: Final = 256 << 10
-"""A larger result is not cached, so only the first attempt can receive it."""
+"""A larger result is not cached, so a retry receives it only while it is held."""
 
 ANSWER_BYTES_MAX_OF_GROUP: Final = 64 << 20
 """The maximum total size of cached results."""
 
 _HELD_BYTES_MAX: Final = 256 << 20
-"""The maximum total size of the results that did not fit into the responses of their batches."""
+"""The maximum total size of held results. One that is also cached takes memory only once."""
 
 _SHORT_BYTES: Final = 2 << 10
-"""A result up to this size is always in the response of its batch."""
+"""A result up to this size is never held, and always in the response of its batch."""
 
 _RECORD_BYTES: Final = 64 << 10
 """A snapshot record ends after this many bytes of results, since it is encoded in one piece."""
@@ -243,7 +245,7 @@ class _Session:
     owner: bytes | None = None
     """None if the session was opened below `OWNERS_LEVEL`, so that any caller may use it."""
     held: dict[int, bytes] = attrs.Factory(dict)
-    """Results that their callers have yet to fetch after a batch. They are not in snapshots."""
+    """Results that their callers may have yet to fetch. They are not in snapshots."""
 
 
 _NO_SESSIONS: Final = OrderedDict[int, _Session]()
@@ -307,28 +309,32 @@ class SessionTable:
         self._unfinished, room = None, BATCH_RESULT_BYTES
         for sequence, result in results.items():
             if result is not None and (size := len(result)) > _SHORT_BYTES:
-                if size <= room or not self._make_room(session, size):
+                if size <= room or not self._hold(session, sequence, result):
                     room -= size
                 else:
-                    session.held[sequence], results[sequence] = result, None
-                    self._held_bytes += size
+                    results[sequence] = None
         return results
 
-    def _make_room(self, session: _Session, size: int) -> bool:
-        """Return whether a result can be held, if need be at the cost of the least recently used
-        sessions. Their callers may have died.
+    def _hold(self, session: _Session, sequence: int, result: bytes) -> bool:
+        """Hold a result, if need be at the cost of the least recently used sessions, whose callers
+        may have died. Return False if there is no room.
         """
+        if sequence in session.held:
+            return True
+        size = len(result)
         for other in self._sessions.values():
             if other is session or self._held_bytes + size <= _HELD_BYTES_MAX:
                 break
-            for sequence in [*other.held]:
-                self._release(other, sequence)
-        return self._held_bytes + size <= _HELD_BYTES_MAX
+            while other.held and self._held_bytes + size > _HELD_BYTES_MAX:
+                self._release(other, next(iter(other.held)))
+        if self._held_bytes + size > _HELD_BYTES_MAX:
+            return False
+        session.held[sequence] = result
+        self._held_bytes += size
+        return True
 
-    def _release(self, session: _Session, sequence: int) -> bytes:
-        result = session.held.pop(sequence)
-        self._held_bytes -= len(result)
-        return result
+    def _release(self, session: _Session, sequence: int) -> None:
+        self._held_bytes -= len(session.held.pop(sequence))
 
     def _apply_call(
         self,
@@ -342,7 +348,7 @@ class SessionTable:
         known = answers.get(sequence)
         if known is not None:
             if sequence in session.held:
-                return self._release(session, sequence), None
+                return session.held[sequence], None
             return self._decode(known)
         if sequence <= session.acknowledged:
             return None, SessionExpiredError(session_id, sequence)
@@ -354,6 +360,8 @@ class SessionTable:
         self._bytes += _size(answer)
         if self._bytes > ANSWER_BYTES_MAX_OF_GROUP:
             self._discard_results()
+        if type(value := result[0]) is bytes and len(value) > _SHORT_BYTES:
+            self._hold(session, sequence, value)
         return result
 
     def _apply_other(self, index: Index, payload: bytes, caller: bytes) -> Index | None:

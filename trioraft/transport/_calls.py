@@ -471,12 +471,12 @@ class InboundCalls:
         """Send the result of a request that was `size` bytes long."""
         self._queries.pop(number, None)
         try:
-            frame = encode_call(tuple.__new__(Answer, (number, result)))
-            self._check_size(frame, "the result")
             if self._link.waiting_bytes > self._config.client_bytes_max // self._share:
                 raise OutcomeUnknownError(
                     "the client reads responses too slowly, so this result was dropped"
                 )
+            frame = encode_call(tuple.__new__(Answer, (number, result)))
+            self._check_size(frame, "the result")
             self._check_buffers(frame)
         except RaftError as error:
             self.send_error(number, size, error)
