@@ -13,8 +13,9 @@ import trio.testing
 from tests.client.kit import connect
 from tests.clocks import jump
 from tests.replicated.kit import OneLog
-from trioraft import ConfigError, GroupStoppedError, OutcomeUnknownError
+from trioraft import ConfigError, GroupStoppedError, OutcomeUnknownError, ResultError
 from trioraft.objects import Job, LeaseLostError, Queue, QueueFullError, _queue
+from trioraft.sessions import Session
 from trioraft.testing import UNKNOWN
 
 from .kit import Client, NodeKilledError, ObjectCluster, running_objects
@@ -50,6 +51,26 @@ async def test_jobs_come_in_the_order_in_which_they_are_due(
         for job in jobs:
             await other.done(job.key)
         assert await queue.counts() == {"waiting": 0, "taken": 0, "dead": 0}
+
+
+async def test_a_lost_result_does_not_use_an_attempt(
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    propose, losses = Session.propose, [ResultError("lost")] * 7
+
+    async def lossy(session: Session, command: Any, **options: Any) -> Any:
+        result = await propose(session, command, **options)
+        if command.name.endswith("_take") and losses:
+            raise losses.pop()
+        return result
+
+    monkeypatch.setattr(Session, "propose", lossy)
+    async with queues() as (_, queue, _):
+        await queue.put("a")
+        with pytest.raises(ResultError):
+            await queue.take(lease=5)
+        assert (await queue.take()).attempt == 2
+        assert not losses
 
 
 async def test_jobs_are_deduplicated_by_id(virtual_time: None) -> None:

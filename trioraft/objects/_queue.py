@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NamedTuple, TypeVar
@@ -30,6 +30,7 @@ from .._errors import (
     NotLeaderError,
     OutcomeUnknownError,
     RaftError,
+    ResultError,
     check_seconds,
     check_whole,
     explain,
@@ -81,6 +82,11 @@ _GENERATED_PREFIX: Final = "#"
 
 _DEAD_LETTERS_PER_COMMAND: Final = 100
 """The maximum number of jobs that one command turns into dead letters."""
+
+_RETAKES: Final = 3
+"""How often a worker asks again after a lost result. Then the attempt counts, so that a job that
+can never be sent becomes a dead letter.
+"""
 
 _MISFIT_DELAY: Final = 1.0
 """Seconds until a job whose body did not fit a worker's type is due again. Without a pause, that
@@ -323,6 +329,7 @@ class Queue(WithQuota, Generic[V]):
             ConfigError: an argument is out of range.
             LeaseLostError: the lease could not be renewed and the block was cancelled, or another
                 worker took the job before the block finished.
+            ResultError: see `take`.
 
         *Cancellation:* the job is put back without counting the attempt, or marked done if the
         block had finished. If the group does not respond within a second, the job is redelivered
@@ -380,6 +387,8 @@ class Queue(WithQuota, Generic[V]):
         Raises:
             QueueEmptyError: no job was due when `timeout` expired.
             NotLeaderError: the group did not respond within 2 s after that.
+            ResultError: four responses in a row could not deliver a job, for example because it
+                exceeds `frame_bytes_max`. The last job stays leased, and has used an attempt.
             ConfigError: an argument is out of range.
 
         *Cancellation:* no job is taken. If the group does not respond within a second, a job may
@@ -458,6 +467,11 @@ class Queue(WithQuota, Generic[V]):
     ) -> T:
         """Ask for a job, and put it back if the result does not arrive."""
         try:
+            for _ in range(_RETAKES):
+                with suppress(ResultError):
+                    return await take(key, lease)
+                with suppress(LeaseLostError):
+                    await self.put_back(key)
             return await take(key, lease)
         except (trio.Cancelled, OutcomeUnknownError):
             await release_lease(partial(self.put_back, key), lease)  # noqa: ASYNC102  # shielded
