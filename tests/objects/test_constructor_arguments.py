@@ -6,7 +6,7 @@ import trio
 from tests.client.kit import connect
 from tests.manager.cluster import running_cluster
 from tests.manager.deploys import kill_all
-from tests.manager.placement.test_placement import placing
+from tests.manager.placement.test_placement import placing, settle
 from trioraft import PlacementConfig
 from trioraft.objects import Queue, Semaphore
 
@@ -59,3 +59,28 @@ async def test_a_semaphore_keeps_its_holders():
             places = 1
             await cluster.start()
             assert len(await cluster.nodes[1].group(1).machine.holders()) == 2
+
+
+async def test_a_new_replica_gets_the_original_arguments():
+    arguments = {}
+
+    class Mails(Queue):
+        def __init__(self):
+            super().__init__(**arguments)
+
+    config = PlacementConfig(objects=[Mails], directory=[1, 2, 3])
+    async with placing(3, placement=lambda _: config) as cluster, connect(cluster) as client:
+        queue = await client.create_group("mails", Mails, replicas=1)
+        for number in range(10):
+            await queue.put(number)
+        await trio.sleep(1)
+        tail = client.tail("mails")
+        assert [(await anext(tail)).index for _ in range(10)] == [*range(1, 11)]
+        await kill_all(cluster)
+        arguments["size"] = 3
+        await cluster.start()
+        await trio.sleep(5)
+        (group,) = await client.list_groups()
+        assert await client.rebalance(without=group.nodes)
+        await settle(cluster)
+        assert (await queue.counts())["waiting"] == 10

@@ -313,6 +313,8 @@ class SnapshotTaken:
 
     at: EntryId
     """The last entry included in the snapshot."""
+    is_required: bool = False
+    """Discard at least the first entry, so that a new replica gets a snapshot, and no replay."""
 
 
 @attrs.define

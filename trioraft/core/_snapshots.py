@@ -46,10 +46,10 @@ def on_snapshot_taken(
             f"a snapshot at {at}, but the log has term {log.outline.at(at.index)} there"
         )
     replica.snapshot = at
-    compact(replica)
+    compact(replica, at_least=1 if event.is_required else 0)
 
 
-def compact(replica: Replica) -> None:
+def compact(replica: Replica, at_least: int = 0) -> None:
     """Discard the entries that neither this replica nor a slightly lagging follower needs."""
     if replica.applying.is_restoring:
         # The snapshot being restored may be an older one, which compaction would delete. Compaction
@@ -59,7 +59,7 @@ def compact(replica: Replica) -> None:
     kept = max(
         snapshot.index - config.keep_entries, log.first_within(snapshot.index, config.keep_bytes)
     )
-    start = min(kept, log.persisted_index, replica.applying.applied_index)
+    start = min(max(kept, at_least), log.persisted_index, replica.applying.applied_index)
     if type(replica.state) is Leader:
         for progress in replica.state.members.values():
             held = max(progress.match, progress.pending_snapshot)

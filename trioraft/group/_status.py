@@ -285,6 +285,9 @@ class Tail:
         if applied < max(first, snapshot.index):
             await applier.wait_applied(applied + 1)  # one entry may hold many numbers
             return
+        if first == log.start.index == 1:  # it is never a command, so nothing was lost
+            self._piece.append(AppliedEntry(1, log.start.term, False))
+            return
         if first <= max(log.start.index, numbers.horizon):
             self._piece.append(Reset(EntryId(snapshot.term, numbers.last_of(snapshot.index))))
             return

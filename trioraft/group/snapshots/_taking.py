@@ -461,7 +461,7 @@ class SnapshotTaker:
                 refuse_generator(self._machine, "snapshot")
                 metadata = self._describe(index)
                 self._taken(metadata, await self._write_final(metadata))
-            core.step(SnapshotTaken(self._last), self._host.now())
+            core.step(SnapshotTaken(self._last, self._has_settings()), self._host.now())
             self._log.compact(Compaction(self._last, core.log.start, self._last.index))
         except Exception as error:  # noqa: BLE001  # user code or the disk; other groups continue
             self._failed(error)
@@ -559,7 +559,7 @@ class SnapshotTaker:
         self.saved(metadata.at)
         self._bytes_then, self.has_work = metadata.applied_bytes, True
         self._host.counters.snapshots_taken += 1
-        self._inbox.put_completion(SnapshotTaken(metadata.at))
+        self._inbox.put_completion(SnapshotTaken(metadata.at, self._has_settings()))
         self._host.announcer.announce(
             SnapshotSaved(self._key.group_id, metadata.at, size, received=False)
         )
