@@ -400,7 +400,7 @@ class TestAnswers:
     async def test_a_lost_result_too_large_to_cache_raises_result_error(
         self, virtual_time: None, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr("trioraft.sessions._session_table._HELD_BYTES_MAX", 300_000)
+        monkeypatch.setattr("trioraft.sessions._held.BYTES_MAX", 300_000)
         answer, count = await self.lose_answer(400_000)
         assert isinstance(answer, ResultError)
         assert "applied, once" in str(answer)

@@ -15,7 +15,7 @@ from tests.clocks import jump
 from tests.replicated.kit import OneLog
 from trioraft import ConfigError, GroupStoppedError, OutcomeUnknownError, ResultError
 from trioraft.objects import Job, LeaseLostError, Queue, QueueFullError, _queue
-from trioraft.sessions import Session
+from trioraft.sessions import LOST_RESULT, Session
 from trioraft.testing import UNKNOWN
 
 from .kit import Client, NodeKilledError, ObjectCluster, running_objects
@@ -56,7 +56,7 @@ async def test_jobs_come_in_the_order_in_which_they_are_due(
 async def test_a_lost_result_does_not_use_an_attempt(
     virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    propose, losses = Session.propose, [ResultError("lost")] * 7
+    propose, losses = Session.propose, [ResultError(LOST_RESULT)] * 7
 
     async def lossy(session: Session, command: Any, **options: Any) -> Any:
         result = await propose(session, command, **options)
@@ -71,6 +71,10 @@ async def test_a_lost_result_does_not_use_an_attempt(
             await queue.take(lease=5)
         assert (await queue.take()).attempt == 2
         assert not losses
+        await queue.put("b")
+        losses.append(ResultError("the result exceeds the frame limit"))
+        with pytest.raises(ResultError, match="frame limit"):
+            await queue.take()
 
 
 async def test_jobs_are_deduplicated_by_id(virtual_time: None) -> None:

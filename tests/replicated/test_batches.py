@@ -225,7 +225,7 @@ async def test_results_may_exceed_a_frame_and_the_cache_together(where):
         assert len(await board.keys()) == count + 11
         assert largest_batch(cluster) >= count + 9
         await board.pin(0)  # acknowledges the results
-        assert group_of(cluster)._driver.applier._sessions._held_bytes == 0
+        assert held_bytes(group_of(cluster)._driver.applier._sessions) == 0
 
 
 @pytest.mark.slow
@@ -241,7 +241,7 @@ async def test_the_workers_of_one_client_take_large_jobs_at_once():
 @pytest.mark.parametrize("size", [100_000, 300_000])
 def test_results_are_held_within_a_limit_until_acknowledged(size, monkeypatch):
     monkeypatch.setattr(_session_table, "ANSWER_BYTES_MAX_OF_GROUP", 0)
-    monkeypatch.setattr(_session_table, "_HELD_BYTES_MAX", 2 * size)
+    monkeypatch.setattr("trioraft.sessions._held.BYTES_MAX", 2 * size)
     table, result, runs = SessionTable(()), (bytes(size), None), []
     apply = partial(table.apply, 1, run=lambda command: runs.append(command) or result)
     apply(encode_open(10))
@@ -250,11 +250,24 @@ def test_results_are_held_within_a_limit_until_acknowledged(size, monkeypatch):
     assert isinstance(apply(encode_call(1, 3, 0, b"a"))[1], trioraft.ResultError)
     for _ in range(2):
         assert apply(encode_call(1, 4, 3, b"a")) == result
-    assert (len(runs), table._held_bytes) == (4, size)
+    assert (len(runs), held_bytes(table)) == (4, size)
+
+
+def held_bytes(table):
+    return sum(len(result) for each in table._sessions.values() for result in each.held.values())
+
+
+def test_all_groups_share_the_limit_for_held_results(monkeypatch):
+    monkeypatch.setattr("trioraft.sessions._held.BYTES_MAX", 2 << 20)
+    tables = [SessionTable(()) for _ in range(3)]
+    for table in tables:
+        for entry in encode_open(10), encode_call(1, 1, 0, b"a"):
+            table.apply(1, entry, lambda _: (bytes(1 << 20), None))
+    assert [*map(held_bytes, tables)] == [0, 1 << 20, 1 << 20]
 
 
 def test_the_results_of_a_dead_caller_make_room(monkeypatch):
-    monkeypatch.setattr(_session_table, "_HELD_BYTES_MAX", 2 << 20)
+    monkeypatch.setattr("trioraft.sessions._held.BYTES_MAX", 2 << 20)
     table, result = SessionTable(()), (bytes(1 << 20), None)
     apply, batch = partial(table.apply, run=lambda _: result), encode_batch({1: b"a", 2: b"b"})
     apply(1, encode_level(5))

@@ -37,6 +37,7 @@ from .._errors import (
     repr_of,
 )
 from ..replicated import Body, NotYet, SortedDict, checked, command, of_library, query
+from ..sessions import LOST_RESULT
 from ._collections import take_page
 from ._dispatch import Dispatch, LogClock
 from ._leases import (
@@ -84,9 +85,7 @@ _DEAD_LETTERS_PER_COMMAND: Final = 100
 """The maximum number of jobs that one command turns into dead letters."""
 
 _RETAKES: Final = 3
-"""How often a worker asks again after a lost result. Then the attempt counts, so that a job that
-can never be sent becomes a dead letter.
-"""
+"""How often a worker asks again after a lost result. Then the attempt counts."""
 
 _MISFIT_DELAY: Final = 1.0
 """Seconds until a job whose body did not fit a worker's type is due again. Without a pause, that
@@ -387,8 +386,8 @@ class Queue(WithQuota, Generic[V]):
         Raises:
             QueueEmptyError: no job was due when `timeout` expired.
             NotLeaderError: the group did not respond within 2 s after that.
-            ResultError: four responses in a row could not deliver a job, for example because it
-                exceeds `frame_bytes_max`. The last job stays leased, and has used an attempt.
+            ResultError: the job cannot be sent, for example because it exceeds `frame_bytes_max`,
+                or four results in a row were lost. It stays leased, and has used an attempt.
             ConfigError: an argument is out of range.
 
         *Cancellation:* no job is taken. If the group does not respond within a second, a job may
@@ -468,8 +467,11 @@ class Queue(WithQuota, Generic[V]):
         """Ask for a job, and put it back if the result does not arrive."""
         try:
             for _ in range(_RETAKES):
-                with suppress(ResultError):
+                try:
                     return await take(key, lease)
+                except ResultError as error:
+                    if LOST_RESULT not in str(error):  # this job can never be delivered
+                        raise
                 with suppress(LeaseLostError):
                     await self.put_back(key)
             return await take(key, lease)

@@ -5,6 +5,7 @@ logic. It does no I/O.
 
 - `_session`: the caller's side. `Session` numbers commands, so that retrying them is safe.
 - `_batcher`: lets concurrent calls share a request.
+- `_held`: keeps large results for retries.
 - `_session_table`: the replicated side, which deduplicates commands and caches their results.
 - `_waiter`: `Token` and `Waiter`, and collections of callers that wait for an entry, an applied
   index or a query.
@@ -24,6 +25,7 @@ from ._batcher import (
 )
 from ._session import FINAL_ERRORS as FINAL_ERRORS, Session as Session, check_number as check_number
 from ._session_table import (
+    LOST_RESULT as LOST_RESULT,
     OWNERS_LEVEL as OWNERS_LEVEL,
     Result as Result,
     SessionTable as SessionTable,

@@ -73,7 +73,7 @@ CLAIMS: Final = 64
 """The result of a cancelled command stays cached for this many further commands."""
 
 _WINDOW_MIN: Final = 16
-"""The smallest window. A group can hold this many results of the default frame size."""
+"""The smallest window. A node can hold this many results of the default frame size."""
 
 WINDOW_MAX: Final = ANSWERS_MAX // 2
 """The largest window, from the oldest sequence number in flight to the newest."""

@@ -32,7 +32,7 @@ Rules:
 - Memory is bounded separately. Beyond `ANSWER_BYTES_MAX_OF_GROUP` the oldest results are discarded,
   but the table still records that their commands were applied.
 - A response may have no room for a result, and a node drops responses in a burst. So `bytes`
-  results are also *held* until they are acknowledged: in memory only, with a larger limit.
+  results are also *held* until they are acknowledged: in memory only (`_held`).
 """
 
 from __future__ import annotations
@@ -60,6 +60,7 @@ from .._machine import StateMachine
 from .._types import Index
 from ..wire import decode_value, encode_value
 from ._batcher import BATCH_LEVEL, BATCH_RESULT_BYTES, Batch, decode_batch
+from ._held import BUDGET, HeldResults
 
 
 def describe_error(declared: tuple[type[Exception], ...], error: Exception) -> list[Any] | None:
@@ -132,8 +133,7 @@ ANSWER_BYTES_MAX: Final = 256 << 10
 ANSWER_BYTES_MAX_OF_GROUP: Final = 64 << 20
 """The maximum total size of cached results."""
 
-_HELD_BYTES_MAX: Final = 256 << 20
-"""The maximum total size of held results. One that is also cached takes memory only once."""
+LOST_RESULT: Final = "the command was applied, once, and its answer was lost on the way"
 
 _SHORT_BYTES: Final = 2 << 10
 """A result up to this size is never held, and always in the response of its batch."""
@@ -244,7 +244,7 @@ class _Session:
     """Cached results by sequence number."""
     owner: bytes | None = None
     """None if the session was opened below `OWNERS_LEVEL`, so that any caller may use it."""
-    held: dict[int, bytes] = attrs.Factory(dict)
+    held: HeldResults = attrs.Factory(HeldResults)
     """Results that their callers may have yet to fetch. They are not in snapshots."""
 
 
@@ -260,7 +260,6 @@ class SessionTable:
         self._sessions = _NO_SESSIONS
         self._count = 0  # cached results in all sessions
         self._bytes = 0  # their total size
-        self._held_bytes = 0
         self._unfinished: dict[int, bytes | None] | None = None
         """The results so far of a batch that `run` has interrupted, and that is applied again."""
         self.level = 0
@@ -309,32 +308,11 @@ class SessionTable:
         self._unfinished, room = None, BATCH_RESULT_BYTES
         for sequence, result in results.items():
             if result is not None and (size := len(result)) > _SHORT_BYTES:
-                if size <= room or not self._hold(session, sequence, result):
+                if size <= room or not BUDGET.hold(session.held, sequence, result):
                     room -= size
                 else:
                     results[sequence] = None
         return results
-
-    def _hold(self, session: _Session, sequence: int, result: bytes) -> bool:
-        """Hold a result, if need be at the cost of the least recently used sessions, whose callers
-        may have died. Return False if there is no room.
-        """
-        if sequence in session.held:
-            return True
-        size = len(result)
-        for other in self._sessions.values():
-            if other is session or self._held_bytes + size <= _HELD_BYTES_MAX:
-                break
-            while other.held and self._held_bytes + size > _HELD_BYTES_MAX:
-                self._release(other, next(iter(other.held)))
-        if self._held_bytes + size > _HELD_BYTES_MAX:
-            return False
-        session.held[sequence] = result
-        self._held_bytes += size
-        return True
-
-    def _release(self, session: _Session, sequence: int) -> None:
-        self._held_bytes -= len(session.held.pop(sequence))
 
     def _apply_call(
         self,
@@ -347,8 +325,8 @@ class SessionTable:
         answers = session.answers
         known = answers.get(sequence)
         if known is not None:
-            if sequence in session.held:
-                return session.held[sequence], None
+            if (held := session.held.get(sequence)) is not None:
+                return held, None
             return self._decode(known)
         if sequence <= session.acknowledged:
             return None, SessionExpiredError(session_id, sequence)
@@ -361,7 +339,7 @@ class SessionTable:
         if self._bytes > ANSWER_BYTES_MAX_OF_GROUP:
             self._discard_results()
         if type(value := result[0]) is bytes and len(value) > _SHORT_BYTES:
-            self._hold(session, sequence, value)
+            BUDGET.hold(session.held, sequence, value)
         return result
 
     def _apply_other(self, index: Index, payload: bytes, caller: bytes) -> Index | None:
@@ -406,7 +384,7 @@ class SessionTable:
                 self._count -= 1
                 self._bytes -= _size(answer)
                 if sequence in session.held:
-                    self._release(session, sequence)
+                    BUDGET.release(session.held, sequence)
         session.acknowledged = acknowledged
 
     def _evict(self, sessions_max: int) -> None:
@@ -418,7 +396,7 @@ class SessionTable:
         session = self._sessions.pop(session_id, None)
         if session is not None:
             self._count -= len(session.answers)
-            self._held_bytes -= sum(map(len, session.held.values()))
+            BUDGET.release(session.held, *session.held.copy())
             self._bytes -= sum(map(_size, session.answers.values()))
 
     def _discard_results(self) -> None:
@@ -460,8 +438,8 @@ class SessionTable:
                 with contextlib.suppress(Exception):
                     return None, rebuild_error(self._declared, description)
         return None, ResultError(
-            "the command was applied, once, and its answer was lost on the way: the result was too"
-            " large to be cached for a retry, or not serializable. Do not repeat the command"
+            f"{LOST_RESULT}: the result was too large to be cached for a retry, or not"
+            " serializable. Do not repeat the command"
         )
 
     # --- snapshots --------------------------------------------------------------------------------
