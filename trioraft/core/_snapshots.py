@@ -59,7 +59,8 @@ def compact(replica: Replica, at_least: int = 0) -> None:
     kept = max(
         snapshot.index - config.keep_entries, log.first_within(snapshot.index, config.keep_bytes)
     )
-    start = min(max(kept, at_least), log.persisted_index, replica.applying.applied_index)
+    kept = max(kept, at_least)
+    start = min(kept, log.persisted_index, replica.applying.applied_index)
     if type(replica.state) is Leader:
         for progress in replica.state.members.values():
             held = max(progress.match, progress.pending_snapshot)
