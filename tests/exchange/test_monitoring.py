@@ -239,7 +239,7 @@ async def test_the_page_shows_what_a_group_waits_for_as_text():
         await browser.resize(390)
         async with trioraft.open_http(manager, "127.0.0.1:0") as url:
             await browser.go(url)
-            await browser.wait_text(f"1 message to group {name}, the oldest for")
+            await browser.wait_text(f"1 message to group {name!r}, the oldest for")
             await browser.wait_text("00000000000000ff, which waits for the decision of group 3")
             await browser.wait_text("1 timer, 2 undelivered messages, 1 lock, 1 unhandled failure")
             await browser.wait_text("1 unhandled failure, 1 dead letter")
