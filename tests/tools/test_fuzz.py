@@ -45,3 +45,10 @@ async def test_a_parser_that_never_returns_is_a_finding(monkeypatch) -> None:
     monkeypatch.setattr("tests.tools.fuzz.runner.HANG_SECONDS", 0.05)
     outcome = await try_once(Target([b"x"], spin), "1")
     assert outcome == Outcome(False, "it did not return within 0.05 s")
+
+
+async def test_malformed_timers_and_messages_in_a_snapshot_are_rejected() -> None:
+    async with open_targets() as targets:
+        for number in (9, 19, 28, 112, 200):
+            outcome = await try_once(targets["exchange-state"], f"171510 {number} exchange-state")
+            assert outcome.finding is None

@@ -492,8 +492,11 @@ class Exchange:
             if f"{prefix}." not in holders:
                 raise WireError(f"the snapshot has unknown state of the library: {repr_of(name)}")
             setattr(holders[f"{prefix}."], attribute, value)
-        for part in (self.channels, self.timers, self.letters):
-            part.reindex()
+        try:
+            for part in (self.channels, self.timers, self.letters):
+                part.reindex()
+        except (AttributeError, LookupError, TypeError, ValueError) as error:
+            raise WireError("the snapshot has a malformed timer, message or dead letter") from error
 
 
 def is_queue(machine: Replicated) -> bool:
