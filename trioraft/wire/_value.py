@@ -211,7 +211,8 @@ def decode_value(data: bytes | memoryview) -> Any:
     Raises:
         WireError: `data` is not exactly one valid value.
     """
-    data = bytes(data)
+    if type(data) is not bytes:
+        data = memoryview(data).tobytes()  # `bytes` would take a number for a size
     # NB: fast path for strings, which most commands are. Anything but exactly one valid string
     # falls through to the decoder, which also reports the error.
     start = _STRINGS.get(data[0]) if data else None
