@@ -49,6 +49,6 @@ async def test_a_parser_that_never_returns_is_a_finding(monkeypatch) -> None:
 
 async def test_malformed_timers_and_messages_in_a_snapshot_are_rejected() -> None:
     async with open_targets() as targets:
-        for number in (9, 19, 28, 112, 200, 6630):
-            outcome = await try_once(targets["exchange-state"], f"171510 {number} exchange-state")
+        for seed in (*(f"171510 {n}" for n in (9, 19, 28, 112, 200, 6630)), "387439 1017"):
+            outcome = await try_once(targets["exchange-state"], f"{seed} exchange-state")
             assert outcome.finding is None

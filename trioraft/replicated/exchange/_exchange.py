@@ -489,9 +489,10 @@ class Exchange:
         holders = dict(self._holders())
         for name, value in from_records(takewhile(bool, records)).items():
             prefix, _, attribute = name.rpartition(".")
-            if f"{prefix}." not in holders:
+            holder = holders.get(f"{prefix}.")
+            if holder is None or attribute not in vars(holder):
                 raise WireError(f"the snapshot has unknown state of the library: {repr_of(name)}")
-            setattr(holders[f"{prefix}."], attribute, value)
+            setattr(holder, attribute, value)
         try:
             for part in (self.channels, self.timers, self.letters):
                 part.reindex()
