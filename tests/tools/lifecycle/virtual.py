@@ -189,8 +189,9 @@ def confined(network: MemoryNetwork, seed: int) -> Iterator[None]:
         logger.setLevel(logging.INFO)
         gc.collect()
         stack.enter_context(repeatable(seed))
-        for module, name, value in _replace({connect_node: connect}, _own_modules()):
-            stack.callback(setattr, module, name, value)
+        _replace({connect_node: connect}, _own_modules())
+        # Look again at the end: a module that is imported meanwhile gets the replacement too.
+        stack.callback(lambda: _replace({connect: connect_node}, _own_modules()))
         # These two poll at a pace that suits the default timing.
         stack.enter_context(patch("trioraft.manager.admin._monitor._INTERVAL", 1.0))
         stack.enter_context(patch("trioraft.manager.admin._checker.INTERVAL", 10.0))
