@@ -13,18 +13,21 @@ from trioraft.objects import Queue, Semaphore
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
 
-@pytest.mark.parametrize("change", [{"size": 3}, {"attempts": 1}], ids=str)
-async def test_a_named_queue_keeps_its_jobs(change):
-    arguments = {}
-
+def queue_with(arguments):
     class Mails(Queue):
         def __init__(self):
             super().__init__(**arguments)
 
-    config = PlacementConfig(objects=[Mails], directory=[1, 2, 3])
+    return Mails, PlacementConfig(objects=[Mails], directory=[1, 2, 3])
+
+
+@pytest.mark.parametrize("change", [{"size": 3}, {"attempts": 1}], ids=str)
+async def test_a_named_queue_keeps_its_jobs(change):
+    arguments = {}
+    mails, config = queue_with(arguments)
     async with placing(3, placement=lambda _: config) as cluster, connect(cluster) as client:
         with trio.fail_after(600):
-            queue = await client.create_group("mails", Mails)
+            queue = await client.create_group("mails", mails)
             for number in range(10):
                 await queue.put(number)
             assert await queue.fail((await queue.take()).key)
@@ -63,14 +66,9 @@ async def test_a_semaphore_keeps_its_holders():
 
 async def test_a_new_replica_gets_the_original_arguments():
     arguments = {}
-
-    class Mails(Queue):
-        def __init__(self):
-            super().__init__(**arguments)
-
-    config = PlacementConfig(objects=[Mails], directory=[1, 2, 3])
+    mails, config = queue_with(arguments)
     async with placing(3, placement=lambda _: config) as cluster, connect(cluster) as client:
-        queue = await client.create_group("mails", Mails, replicas=1)
+        queue = await client.create_group("mails", mails, replicas=1)
         for number in range(10):
             await queue.put(number)
         await trio.sleep(1)
