@@ -303,18 +303,18 @@ def test_a_node_warns_if_only_call_numbers_had_passed_the_floor(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def before(manager: trioraft.MultiRaftManager) -> int:
-        await machine(manager).put("first")
+        await machine(manager).take()
         async with trio.open_nursery() as nursery:
-            for number in range(200):
-                nursery.start_soon(machine(manager).put, number)
+            for _ in range(200):
+                nursery.start_soon(machine(manager).take)
         await manager.get_group(1).read_barrier()
         return manager.get_group(1).status().last_index
 
     async def after(manager: trioraft.MultiRaftManager) -> int:
-        await reopen(manager, [Queue])
-        return (await machine(manager).take()).token
+        await reopen(manager, [StrictTickets])
+        return await machine(manager).take()
 
-    assert with_partner(tmp_path / "low", [Queue], before) < 150
+    assert with_partner(tmp_path / "low", [StrictTickets], before) < 150
     shutil.copytree(tmp_path / "low", tmp_path / "high")
     for home, floor in ("high", "1000"), ("low", "150"):
         recover(tmp_path / home, "--token-floor", floor)

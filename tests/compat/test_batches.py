@@ -19,7 +19,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.time_limit(30
 CALLS = 200
 
 
-async def test_calls_share_entries_once_all_nodes_are_new(release: Callable[[str], Path]) -> None:
+async def batched_by(*nodes: Node) -> int:
+    return sum([(await node.report())["batched"] for node in nodes])
+
+
+async def test_calls_are_batched_once_all_nodes_are_new(release: Callable[[str], Path]) -> None:
     old, totals = release("d51722c2"), []
     async with AsyncExitStack() as stack:
         base = stack.enter_context(tempfile.TemporaryDirectory(prefix="trioraft-"))
@@ -33,17 +37,17 @@ async def test_calls_share_entries_once_all_nodes_are_new(release: Callable[[str
         async def call(caller: Node) -> None:
             totals.extend((await caller.report(str(CALLS)))["totals"])
 
-        async def entries_of(*callers: Node) -> int:
-            before = (await nodes[0].report())["index"]
+        async def batched_of(*callers: Node) -> int:
+            before = await batched_by(*nodes)
             async with trio.open_nursery() as nursery:
                 for caller in callers:
                     nursery.start_soon(call, caller)
-            return (await nodes[0].report())["index"] - before
+            return await batched_by(*nodes) - before
 
         nodes = [await start(1, ROOT), await start(2, old)]
         await poll(nodes, lambda seen: all(each["level"] == 4 for each in seen))
         clients = [await start(0, ROOT), await start(0, old)]
-        assert await entries_of(*nodes, *clients) >= 4 * CALLS
+        assert await batched_of(*nodes, *clients) == 0
 
         await nodes[1].stop()
         async with trio.open_nursery() as nursery:
@@ -51,8 +55,10 @@ async def test_calls_share_entries_once_all_nodes_are_new(release: Callable[[str
                 nursery.start_soon(call, caller)
             await nodes[1].start(ROOT)
         await poll(nodes, lambda seen: all(each["level"] == 5 for each in seen))
-        assert await entries_of(*nodes, await start(0, ROOT), clients[1]) < 1.5 * CALLS
-        await entries_of(*clients)
+        assert await batched_of(*nodes, await start(0, ROOT), clients[1]) > 1.5 * CALLS
+        await batched_of(*clients)
+        # Retries may add to this.
+        assert (await nodes[0].report())["tailed"] >= 13 * CALLS
     assert sorted(totals) == [*range(1, 13 * CALLS + 1)]
 
 
@@ -70,4 +76,4 @@ async def test_an_old_node_relays_batches(release: Callable[[str], Path]) -> Non
             await nodes[id].start(checkout)
             stack.push_async_callback(nodes[id].stop)
         assert sorted((await nodes[0].report(str(CALLS)))["totals"]) == [*range(1, CALLS + 1)]
-        assert (await nodes[1].report())["index"] < CALLS / 4
+        assert await batched_by(nodes[1], nodes[2]) > CALLS * 3 / 4

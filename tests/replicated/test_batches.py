@@ -128,9 +128,9 @@ def group_of(cluster):
 everywhere = pytest.mark.parametrize("where", ["client", "leader", "follower"])
 
 
-async def test_jobs_of_one_batch_have_their_own_ids():
-    async with running(Queue) as cluster:
-        assert len({*await gather(cluster.object.put, range(100))}) == 100
+async def test_calls_of_one_batch_have_their_own_numbers():
+    async with running() as cluster:
+        assert len({*await gather(cluster.object.pin, range(100))}) == 100
         assert largest_batch(cluster) > 50
 
 
@@ -412,17 +412,6 @@ async def test_a_stop_in_the_middle_of_a_batch_takes_no_snapshot():
         applier._sessions._unfinished = {1: b""}
         assert not applier.finish_stopped()
         applier._sessions._unfinished = None
-
-
-@everywhere
-async def test_a_watch_sees_each_later_change(where):
-    async with running(Map) as cluster:
-        store = caller_of(cluster, where)
-        await gather(partial(store.put, "old"), range(50))
-        watch = store.watch()
-        versions = await gather(partial(store.put, "new"), range(50))
-        assert [(await anext(watch)).version for _ in range(50)] == sorted(versions)
-        assert largest_batch(cluster) > 25
 
 
 async def test_call_numbers_survive_snapshots_and_restarts():

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from collections import Counter
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
 
+from trioraft.group import _requests
 from trioraft.replicated._results import encode_locked
 from trioraft.sessions._session_table import SessionTable
 
 
-def counting_batches(totals: Counter[str]) -> AbstractContextManager[object]:
-    """Count each batch that any replica in this process applies while the block runs."""
-    apply = SessionTable._apply_batch
+@contextmanager
+def counting_batches(totals: Counter[str]) -> Iterator[None]:
+    """Count each batch that any replica in this process applies or splits while the block runs."""
+    apply, split = SessionTable._apply_batch, _requests.split_batch
 
     def count(*arguments: Any) -> Any:
         results = apply(*arguments)
@@ -22,4 +25,12 @@ def counting_batches(totals: Counter[str]) -> AbstractContextManager[object]:
             totals["batches that found their object locked"] += 1
         return results
 
-    return patch.object(SessionTable, "_apply_batch", count)
+    def count_split(*arguments: Any) -> Any:
+        totals["batches split"] += 1
+        return split(*arguments)
+
+    with (
+        patch.object(SessionTable, "_apply_batch", count),
+        patch.object(_requests, "split_batch", count_split),
+    ):
+        yield

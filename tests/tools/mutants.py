@@ -846,10 +846,24 @@ MUTANTS: Final = (
     ),
     Mutant(
         "batch-shares-an-index",
-        "the jobs of one batch get the same id, so all but one are lost",
+        "the calls of one batch derive the same id, and overwrite each other's records",
         "replicated/_replicated.py",
         "numbers.entry + numbers.lead + numbers.place",
         "numbers.entry + numbers.lead",
+    ),
+    Mutant(
+        "built-in-calls-share-an-entry",
+        "a reader that follows a map up to a log index misses calls",
+        "group/_requests.py",
+        "is_batch(payload) and not self._machine._trioraft.is_strict:",
+        "False:",
+    ),
+    Mutant(
+        "split-call-counts-as-not-run",
+        "a caller is told that an applied command was not logged, and repeats it",
+        "sessions/_splitting.py",
+        "if not isinstance(each, _NOT_RUN)",
+        "if not isinstance(each, Exception)",
     ),
     Mutant(
         "tail-resumes-after-the-batch",
@@ -860,14 +874,14 @@ MUTANTS: Final = (
     ),
     Mutant(
         "restore-renumbers-old-calls",
-        "the jobs in the log of a backup get other ids than their callers saw",
+        "the calls in the log of a backup get other ids than their callers saw",
         "group/_numbering.py",
         "self._former[self._loaded_at] = self._leads[-1]",
         "self.lead = 0",
     ),
     Mutant(
         "snapshot-forgets-the-call-number",
-        "fencing tokens and job ids repeat after a restart",
+        "ids from `context.index` repeat after a restart",
         "replicated/_replicated.py",
         "self._trioraft.numbers = header.numbers",
         "pass",

@@ -25,8 +25,9 @@ from typing import Any, Final
 
 import trio
 
-from trioraft import query
+from trioraft import Replicated, command, query
 from trioraft.core import _log, _replication
+from trioraft.group import _requests
 from trioraft.objects import Map
 from trioraft.sessions import _session_table
 from trioraft.storage import _recovery
@@ -47,6 +48,7 @@ RARE: Final[dict[str, tuple[Any, str]]] = {
     "voluntary step-downs": (_replication, "become_follower"),
     "duplicate commands": (_session_table.SessionTable, "_decode"),
     "batches applied": (_session_table.SessionTable, "_apply_batch"),
+    "batches split": (_requests, "split_batch"),
     "torn writes": (_recovery._Reader, "_skip_unreadable"),
 }
 """Library functions whose calls indicate a rare event."""
@@ -64,7 +66,33 @@ class Users(Map[int]):
         return self._version
 
 
-async def use_map(users: Map[int], rng: random.Random) -> None:
+class StrictUsers(Replicated, strict=True):
+    """A map whose concurrent calls share log entries. Its versions are call numbers."""
+
+    def __init__(self) -> None:
+        self.items: dict[str, tuple[int, int]] = {}
+
+    @command
+    def put(self, key: str, value: int) -> int:
+        self.items[key] = value, self.context.index
+        return self.context.index
+
+    @command
+    def put_if(self, key: str, value: int, version: int) -> bool:
+        if is_current := key in self.items and self.items[key][1] == version:
+            self.items[key] = value, self.context.index
+        return is_current
+
+    @command
+    def delete(self, key: str) -> bool:
+        return self.items.pop(key, None) is not None
+
+    @query
+    def get(self, key: str) -> tuple[int, int] | None:
+        return self.items.get(key)
+
+
+async def use_map(users: Map[int] | StrictUsers, rng: random.Random) -> None:
     """The workload of one client. It makes some of its calls at once, and cancels some."""
     end = trio.current_time() + SECONDS
     while trio.current_time() < end:
@@ -75,7 +103,7 @@ async def use_map(users: Map[int], rng: random.Random) -> None:
         await trio.sleep(rng.random())
 
 
-async def make_call(users: Map[int], rng: random.Random) -> None:
+async def make_call(users: Map[int] | StrictUsers, rng: random.Random) -> None:
     key, value = str(rng.randrange(5)), rng.randrange(100)
     match rng.randrange(8 if isinstance(users, Users) else 6):
         case 0:
@@ -112,7 +140,7 @@ def counted(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
 def run_seed(seed: int) -> SimulationReport:
     """Run one seed, or the replay that ``TRIORAFT_REPLAY`` names."""
     groups = GROUPS if seed % GROUPS_EVERY == 0 else 1
-    kind = Map[int] if seed % 3 == 1 else Users  # only a built-in type takes batches
+    kind = (Users, Map[int], StrictUsers)[seed % 3]  # no batches, split ones, shared entries
     return simulate(
         kind, use_map, seeds=1, first_seed=seed, groups=groups, clients=max(5, groups // 10)
     )

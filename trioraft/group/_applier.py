@@ -295,6 +295,11 @@ class Applier:
         numbers: Numbering = Numbering() if self._calls is None else self._calls.numbers
         return numbers
 
+    @property
+    def positions(self) -> Numbering:
+        """What `tail` counts in: call numbers if calls may share an entry, or else log indexes."""
+        return self.numbers if self._calls is not None and self._calls.is_strict else Numbering()
+
     def begin_walk(self) -> Offload:
         """Run the next batch, and the queries before it, in a worker thread."""
         if self.walk is None:

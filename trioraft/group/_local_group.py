@@ -175,16 +175,21 @@ class LocalGroup:
             encode=driver.encode,
             retries=driver.retries,
             opening=opening,
-            batch_bytes=self.batch_bytes,
+            batch_bytes=self._own_batch_bytes,
         )
 
+    def _own_batch_bytes(self) -> int:
+        """Like `batch_bytes`, but a leader does not collect calls that it would split again."""
+        is_split_here = self._driver.is_leader and not self._machine._trioraft.is_strict
+        return 0 if is_split_here else self.batch_bytes()
+
     def batch_bytes(self) -> int:
-        """Return the size limit of the batches that this node proposes, or 0 if it has none."""
+        """Return the size limit of the batches that this node takes, or 0 if it takes none."""
         driver: Any = self._driver
         # A span belongs to a request, so a traced call needs its own.
-        if driver.host.tracing is not None or not driver.machine._trioraft.may_number:
+        if driver.host.tracing is not None or not driver.machine._trioraft.may_batch:
             return 0
-        # Slow commands in one entry would look like a stall, and pass the limit of the backlog.
+        # Slow commands would wait for each other. In one entry, they would also look like a stall.
         if driver.machine.blocking:
             return 0
         return min(BATCH_BYTES_MAX, self._driver.config.entry_bytes_max)

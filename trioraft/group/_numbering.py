@@ -1,8 +1,8 @@
 """Call numbers: positions in a log whose entries may hold several calls.
 
 Each entry takes one number, or one for each of its calls. So a number is the log index plus a
-*lead* that grows. Commands get it as `context.index`, and `tail` counts in it, because its readers
-resume after the last position that they saw.
+*lead* that grows. Commands get it as `context.index`, and the `tail` of a strict group counts in
+it, because its readers resume after the last position that they saw.
 
 A restore moves the log above every number that was used (`wire._renumbering`), and the lead starts
 again at 0. If it were kept, it could pass the token floor of the next restore. The old entries must

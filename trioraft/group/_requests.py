@@ -51,6 +51,8 @@ from ..sessions import (
     Waiter,
     check_entry,
     has_owner,
+    is_batch,
+    split_batch,
     when_left,
     without_owner,
 )
@@ -224,7 +226,7 @@ class Requests:
         if kind not in _ENTRY_KINDS:
             self._put_other(kind, payload, token)
             return
-        host, levels = self._host, self.levels
+        levels = self.levels
         if levels is not None and self._applier.level < FEATURE_LEVEL:
             levels.propose()
         if kind is not COMMAND:
@@ -233,6 +235,14 @@ class Requests:
                 payload = levels.fit(payload)
             else:
                 check_entry(payload)
+            if levels is not None and is_batch(payload) and not self._machine._trioraft.is_strict:
+                for entry, part in split_batch(payload, token):
+                    self._propose(kind, entry, part)
+                return
+        self._propose(kind, payload, token)
+
+    def _propose(self, kind: RequestKind, payload: bytes, token: Token) -> None:
+        host = self._host
         host.counters.proposals += 1
         if self._applier.halted is not None:
             token.fail(self._applier.halted)

@@ -203,9 +203,9 @@ class AppliedEntry:
     """A log entry that this replica has applied, or one call of an entry that holds several."""
 
     index: Index
-    """The position in the stream, which is the command's `ApplyContext.index` unless it waited in
-    line or a restore has moved it. It runs ahead of the log index once calls of a built-in type or
-    a strict group have shared an entry.
+    """The position in the stream, which is the log index. In a strict group, it counts the calls
+    that share an entry, and is the command's `ApplyContext.index` unless it waited in line or a
+    restore has moved it.
     """
     term: Term
     has_command: bool
@@ -280,7 +280,7 @@ class Tail:
         await applier.wait_applied(self._core.snapshot.index)
         # Use the applier's index, which may be ahead of the core's.
         log, snapshot, applied = self._core.log, self._core.snapshot, applier.applied_index
-        numbers = applier.numbers
+        numbers = applier.positions
         first = numbers.index_of(self._next)
         if applied < max(first, snapshot.index):
             await applier.wait_applied(applied + 1)  # one entry may hold many numbers

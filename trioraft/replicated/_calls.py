@@ -127,12 +127,18 @@ class Calls:
         return self._machine._trioraft_is_strict and not self.is_strict
 
     @property
-    def may_number(self) -> bool:
-        """Whether this node may propose entries that need call numbers. Applying never asks."""
+    def may_batch(self) -> bool:
+        """Whether concurrent calls may share a request. Applying never asks."""
         if self.level < BATCH_LEVEL:
             return False
         is_strict = self.is_strict or (self.lacks_strictness and self.is_new)  # or about to be
         return is_strict or is_built_in(type(self._machine))
+
+    @property
+    def may_number(self) -> bool:
+        """Whether this node may start call numbers for the waiting line. Applying never asks."""
+        has_tokens = getattr(self._machine, "_trioraft_has_tokens", False)
+        return self.may_batch and not (self.lacks_strictness or has_tokens)
 
     def log_index(self, index: Index) -> Index:
         """Return the index of the entry that runs the command with this `context.index`."""

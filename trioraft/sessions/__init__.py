@@ -5,6 +5,7 @@ logic. It does no I/O.
 
 - `_session`: the caller's side. `Session` numbers commands, so that retrying them is safe.
 - `_batcher`: lets concurrent calls share a request.
+- `_splitting`: gives each call of such a request its own entry, unless the group is strict.
 - `_held`: keeps large results for retries.
 - `_session_table`: the replicated side, which deduplicates commands and caches their results.
 - `_waiter`: `Token` and `Waiter`, and collections of callers that wait for an entry, an applied
@@ -43,6 +44,7 @@ from ._session_table import (
     with_owner as with_owner,
     without_owner as without_owner,
 )
+from ._splitting import split_batch as split_batch
 from ._waiter import (
     Answer as Answer,
     IndexWaiters as IndexWaiters,

@@ -41,6 +41,7 @@ import contextlib
 import struct
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import chain
 from typing import Any, Final, TypeAlias
 
@@ -236,6 +237,40 @@ def command_of(payload: bytes) -> bytes | None:
     return payload[start + _CALL.size :] if payload[start] == _CALLS else None
 
 
+def split_entry(payload: bytes) -> dict[int, bytes]:
+    """Return the entries that the calls of a batch would have alone, by sequence number.
+
+    Raises:
+        WireError: the batch is malformed.
+    """
+    start = _start(payload)
+    _, session_id, _, acknowledged = _CALL.unpack_from(payload, start)
+    if (batch := decode_batch(payload[start + _CALL.size :])) is None:
+        raise WireError("a session entry with sequence 0 must be a batch of calls")
+    return {
+        sequence: payload[:start] + encode_call(session_id, sequence, acknowledged, command)
+        for sequence, command in batch.items()
+    }
+
+
+def fit_response(
+    results: dict[int, bytes | None], hold: Callable[[int, bytes], bool] | None = None
+) -> dict[int, bytes | None]:
+    """Replace the results for which a batch's response has no room with None.
+
+    Args:
+        hold: returns whether a retry will find a result. If not, it stays in the response.
+    """
+    room = BATCH_RESULT_BYTES
+    for sequence, result in results.items():
+        if result is not None and (size := len(result)) > _SHORT_BYTES:
+            if size <= room or (hold and not hold(sequence, result)):
+                room -= size
+            else:
+                results[sequence] = None
+    return results
+
+
 @attrs.define
 class _Session:
     acknowledged: int = 0
@@ -305,14 +340,8 @@ class SessionTable:
         for sequence, command in batch.items():
             if sequence not in results:
                 results[sequence] = self._apply_call(session_id, session, sequence, command, run)[0]
-        self._unfinished, room = None, BATCH_RESULT_BYTES
-        for sequence, result in results.items():
-            if result is not None and (size := len(result)) > _SHORT_BYTES:
-                if size <= room or not BUDGET.hold(session.held, sequence, result):
-                    room -= size
-                else:
-                    results[sequence] = None
-        return results
+        self._unfinished = None
+        return fit_response(results, partial(BUDGET.hold, session.held))
 
     def _apply_call(
         self,

@@ -18,9 +18,32 @@ from orders import retry
 
 import trioraft as tr
 from trioraft.client import _connection
+from trioraft.group import _requests
 from trioraft.objects import Counter
 
 RELAY = 3
+batched: list[Any] = []
+"""The calls that have reached this node in a batch, as the leader."""
+
+
+def count_batched() -> None:
+    split = getattr(_requests, "split_batch", None)
+
+    def count(*arguments: Any) -> Any:
+        batched.extend(parts := split(*arguments))
+        return parts
+
+    _requests.split_batch = count
+
+
+async def count_in_tail(tail: Any, end: int) -> int:
+    """Count the calls up to a log index."""
+    count = 0
+    async for entry in tail:
+        count += entry.has_command and entry.command.name == "add"
+        if entry.index >= end:
+            break
+    return count
 
 
 def allow_only(allowed: str) -> None:
@@ -47,6 +70,8 @@ async def serve(counter: Counter, group: Any = None) -> None:
                 nursery.start_soon(add, counter, report["totals"])
         if group is not None:
             report["index"] = await retry(group.read_barrier)
+            report["batched"] = len(batched)
+            report["tailed"] = await count_in_tail(group.tail(1), report["index"])
             report["level"] = group.status().feature_level
         print(json.dumps(report), flush=True)
 
@@ -75,4 +100,5 @@ async def main(node_id: int, directory: str, addresses: dict[int, str]) -> None:
 
 
 if __name__ == "__main__":
+    count_batched()
     trio.run(main, int(sys.argv[1]), sys.argv[2], dict(enumerate(sys.argv[3:], 1)))

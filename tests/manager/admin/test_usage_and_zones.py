@@ -11,6 +11,7 @@ import trio
 from tests.client.kit import connect
 from tests.manager.cluster import eventually
 from tests.manager.placement.test_placement import Jobs, placing, settings, settle
+from tests.replicated.test_batches import Board
 from tests.web.kit import ask
 from trioraft import PlacementConfig
 from trioraft.cli._node import ranking_lines, status_lines
@@ -83,15 +84,15 @@ async def test_exposed_groups_and_decommissioned_nodes(virtual_time: None) -> No
 
 
 async def test_calls_that_share_an_entry_count_as_writes(virtual_time: None) -> None:
-    config = PlacementConfig(objects=[Map], directory=[1, 2, 3])
+    config = PlacementConfig(objects=[Board], directory=[1, 2, 3])
     async with placing(3, placement=lambda _: config) as cluster, connect(cluster) as client:
-        store = await client.create_group("busy", Map)
-        await store.put("k", 0)
+        store = await client.create_group("busy", Board)
+        await store.pin(0)
         before = sum(node.up.counters.proposals for node in cluster.running())
         for _ in range(35):
             async with trio.open_nursery() as nursery:
                 for number in range(20):
-                    nursery.start_soon(store.put, "k", number)
+                    nursery.start_soon(store.pin, number)
                 await trio.sleep(1)
         assert 700 <= sum(node.up.counters.proposals for node in cluster.running()) - before < 710
         for node in cluster.running():
@@ -100,6 +101,6 @@ async def test_calls_that_share_an_entry_count_as_writes(virtual_time: None) -> 
             assert node.group(busiest["group"]).status().last_index < 350
         await cluster.crash(1)
         await cluster.start(1)
-        await cluster.nodes[1].up.open("busy", Map).put("k", 0)
+        await cluster.nodes[1].up.open("busy", Board).pin(0)
         await trio.sleep(5)
         assert all(row["rate"] < 5 for row in node_report(cluster.nodes[1].up)["busiest"])

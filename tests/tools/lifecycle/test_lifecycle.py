@@ -27,7 +27,7 @@ def test_the_life_of_a_cluster_in_virtual_time(tmp_path):
     figures = virtual.run(tmp_path, seed=0)
     assert figures.events["power cuts"]
     assert figures.events["partitions"]
-    assert figures.events["batches applied"]
+    assert figures.events["batches split"]
 
 
 @pytest.mark.slow

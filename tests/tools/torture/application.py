@@ -23,7 +23,7 @@ from tests.tools.models.world import require
 
 from .bank import Bank
 from .clients import Backup, Client, now, run_asyncio, run_blocking, run_trio
-from .counts import Counts
+from .counts import Counts, Tickets
 from .database import Database
 from .faults import Faults
 from .locks import Locks
@@ -78,6 +78,7 @@ class Application:
             self._bank,
             Maps(),
             Counts(),
+            Tickets(),
             Locks(),
             Queues(),
             Database(),

@@ -10,7 +10,7 @@ import trio
 from trioraft.testing import raft_cluster
 
 from .clients import Client
-from .counts import Counts
+from .counts import Counts, Tickets
 from .locks import Locks
 from .maps import Maps
 from .queues import Queues
@@ -21,7 +21,7 @@ from .queues import Queues
     [
         (Maps, "map writes by transaction"),
         (Counts, "increments"),
-        (Counts, "log entries saved by batches"),
+        (Tickets, "log entries saved by batches"),
         (Locks, "lock grants by acquire"),
         (Queues, "jobs finished that came by timer"),
     ],

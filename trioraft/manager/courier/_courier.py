@@ -117,8 +117,7 @@ class Courier:
 
     async def _tick(self) -> None:
         """Add entries until the line has the indexes that it needs, in ever larger batches."""
-        calls = calls_of(self._replica.machine)
-        name = "number" if calls.may_number and not calls.lacks_strictness else "tick"
+        name = "number" if calls_of(self._replica.machine).may_number else "tick"
         count, tick = 1, self._replica.encode(name)
         while await self._replica.inspect(lambda exchange: exchange.needs_tick):
             await self._replica.propose_all([tick] * count)
