@@ -24,7 +24,8 @@ Modules:
 - `_sharded`: sharded maps over named groups.
 - `_letters`: lists, retries and drops dead letters.
 - `_moves`: follows a decommission or a rebalance.
-- `_group`: leader discovery and retries for one group.
+- `_group`: the commands and queries of one proxy.
+- `_routing`: leader discovery and retries for one group.
 - `_pool`: the interface of the connections that all groups share.
 - `_client_pool`, `_contacts`: how a client finds the nodes, and reaches them through each other.
 - `_connection`: one connection, with many concurrent calls and streams.
@@ -41,7 +42,7 @@ from ._connection import (
     connect_peer as connect_peer,
 )
 from ._contacts import RelayedLink as RelayedLink
-from ._group import RemoteGroup as RemoteGroup, Route as Route
+from ._group import RemoteGroup as RemoteGroup
 from ._letters import (
     DeadLetter as DeadLetter,
     GroupLetters as GroupLetters,
@@ -63,5 +64,6 @@ from ._placed import (
 )
 from ._pool import ConnectionPool as ConnectionPool, Link as Link, in_batches as in_batches
 from ._proxies import Proxies as Proxies, check_target as check_target
+from ._routing import Route as Route
 from ._sharded import ShardedMaps as ShardedMaps, sharded_map_of as sharded_map_of
 from ._untyped import identify as identify, letters_of as letters_of
