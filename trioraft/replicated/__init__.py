@@ -33,6 +33,7 @@ Invariants:
 Modules:
 
 - `_replicated`: the `Replicated` base class, with its snapshots.
+- `_binding`: binds an object to its group, or makes a proxy.
 - `_classes`: the checks that run when a subclass is defined.
 - `_checking`: the checks of a client's call before it is proposed.
 - `_converting`: a node's conversion of the arguments for a strict group.
@@ -60,6 +61,15 @@ Modules:
 """
 
 from ._atomic import Transactor as Transactor
+from ._binding import (
+    calls_of as calls_of,
+    check_replicated as check_replicated,
+    join_group as join_group,
+    library_method as library_method,
+    make_stub as make_stub,
+    newest_version as newest_version,
+    run_alone as run_alone,
+)
 from ._body import Body as Body
 from ._by_name import call_by_name as call_by_name
 from ._calls import Calls as Calls
@@ -104,17 +114,7 @@ from ._methods import (
     query as query,
 )
 from ._migrations import logged_bodies as logged_bodies, migration as migration
-from ._replicated import (
-    Replicated as Replicated,
-    calls_of as calls_of,
-    check_replicated as check_replicated,
-    commands_of as commands_of,
-    join_group as join_group,
-    library_method as library_method,
-    make_stub as make_stub,
-    newest_version as newest_version,
-    run_alone as run_alone,
-)
+from ._replicated import Replicated as Replicated, commands_of as commands_of
 from ._results import (
     add_reason as add_reason,
     describe_failure as describe_failure,

@@ -1,8 +1,7 @@
 """`Replicated`, the base class of replicated objects.
 
 The class docstring is the contract for users, and the package docstring traces a call. After the
-class come the handling of upgrade entries, and the functions that nodes, clients and the testing
-tools use.
+class come the handling of upgrade entries, and the recording of the initial state.
 """
 
 from __future__ import annotations
@@ -12,19 +11,15 @@ import functools
 import itertools
 import logging
 import math
-import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar, cast
-
-import trio
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from .._errors import ConfigError, VersionError, WireError, check_flag, repr_of
 from .._machine import ApplyContext, Codec, Digest, StateMachine, is_process_local_error
-from .._types import GroupId, Index
+from .._types import Index
 from ..group import (
     Condition,
-    LocalGroup,
     LocalQuestion,
     Pending,
     PendingLock,
@@ -38,8 +33,7 @@ from ._batches import answer_batch
 from ._body import Body
 from ._by_name import PREPARE, prepare
 from ._bytecode import exchange_users
-from ._caller import ObjectGroup
-from ._calls import Calls, Running
+from ._calls import Calls
 from ._checking import EXCHANGE_LEVEL, PREFIX, records_fields
 from ._classes import check_class, check_stored, find_methods, is_of_library
 from ._context import CommandContext
@@ -47,7 +41,6 @@ from ._fields import FieldTable
 from ._journal import view_of
 from ._journaled import SEPARATING
 from ._methods import (
-    LIBRARY_PREFIX,
     QUERY_STEP,
     TRIAL,
     UPGRADE,
@@ -59,7 +52,6 @@ from ._methods import (
     fields_in_code,
 )
 from ._migrations import FIELDS_BODY, UPGRADE_BODY, Migrations, find_migrations
-from ._mistakes import stub_class
 from ._results import condition_of, encode_locked, encode_unknown, lock_in
 from ._snapshot_header import IS_NEW, header_of, read_header
 from ._state import (
@@ -615,6 +607,15 @@ class Replicated(StateMachine):
         self._trioraft_replaced()
 
 
+def commands_of(kind: type[Replicated]) -> dict[str, Command[..., Any]]:
+    """Return the commands of a class by name, except those marked by `of_library`."""
+    return {
+        name: method
+        for name, method in kind._trioraft_methods.items()
+        if isinstance(method, Command) and not is_of_library(method)
+    }
+
+
 def _unknown_warning(machine: Replicated) -> Iterator[str]:
     if names := [name for name in machine._trioraft.unknown if hasattr(machine, name)]:
         yield (
@@ -707,7 +708,7 @@ def _unknown(
 
 
 def _record_initial_state(cls: type[Replicated]) -> None:
-    """Wrap `__init__` so that it records the initial state, which `_check_fresh` compares against.
+    """Wrap `__init__` so that it records the initial state, which `check_replicated` compares.
 
     This runs at the first instantiation, because `attrs.define` and `dataclass` add `__init__` only
     after the class is created.
@@ -719,50 +720,13 @@ def _record_initial_state(cls: type[Replicated]) -> None:
         init(machine, *args, **kwargs)
         if type(machine) is cls and machine._trioraft_saves_attributes():
             with contextlib.suppress(WireError):  # `check_replicated` raises it later
-                machine._trioraft.initial = _pack_state(machine)
+                machine._trioraft.initial = pack_state(machine)
 
     init_and_record.noting = cls  # type: ignore[attr-defined]  # a function takes any attribute
     cls.__init__ = init_and_record  # type: ignore[method-assign, assignment]  # on purpose
 
 
-# --- for nodes and clients ------------------------------------------------------------------------
-
-
-def check_replicated(group_id: GroupId, machine: StateMachine) -> None:
-    """Check that a replicated object can become the state machine of a group. Other state machines
-    always pass.
-
-    Raises:
-        ConfigError: the object already belongs to a group, was modified after `__init__`, or has an
-            attribute that cannot be snapshotted.
-    """
-    if not isinstance(machine, Replicated):
-        return
-    if machine._trioraft.group is not None:
-        text = (
-            f"the {type(machine).__name__} of group {group_id} was already used for group"
-            f" {machine._trioraft.group.id}"
-        )
-        raise ConfigError(
-            f"{text}: create a new object for each group, and each time a group is opened"
-        )
-    if machine._trioraft._machine is not machine:
-        raise ConfigError(
-            f"the {type(machine).__name__} of group {group_id} is a shallow copy of another object:"
-            " make a new one"
-        )
-    if machine._trioraft_saves_attributes():
-        try:
-            state = _pack_state(machine)
-        except WireError as error:
-            raise ConfigError(
-                f"group {group_id}: {error}; or override `save` and `load` in"
-                f" {type(machine).__name__}"
-            ) from None
-        _check_fresh(group_id, machine, state)
-
-
-def _pack_state(machine: Replicated) -> dict[str, Any]:
+def pack_state(machine: Replicated) -> dict[str, Any]:
     """Pack the attributes of an object.
 
     Raises:
@@ -770,94 +734,3 @@ def _pack_state(machine: Replicated) -> dict[str, Any]:
     """
     frozen = freeze_attributes(read_attributes(machine, Replicated), type(machine).__name__)
     return pack_attributes(frozen, type(machine))
-
-
-def _check_fresh(group_id: GroupId, machine: Replicated, state: dict[str, Any]) -> None:
-    """Reject an object that was modified after `__init__`. All replicas must start from the same
-    state, and such a change is not in the log.
-    """
-    initial = machine._trioraft.initial
-    if state == initial:
-        return
-    # NB: compare inside lists, where identity makes a NaN equal to itself.
-    changed = next(
-        name
-        for name in sorted({**initial, **state})
-        if [state.get(name, GONE)] != [initial.get(name, GONE)]
-    )
-    raise ConfigError(
-        f"group {group_id}: attribute {changed!r} of {type(machine).__name__} was modified after"
-        " `__init__`, but a group needs a fresh object. Pass the initial state to `__init__`, or"
-        " set it with a command"
-    )
-
-
-def join_group(machine: StateMachine, group: ObjectGroup) -> None:
-    """Bind a replicated object to the group that serves its calls. Ignore other state machines."""
-    if isinstance(machine, Replicated):
-        machine._trioraft.group = group
-        if isinstance(group, LocalGroup):
-            machine._trioraft.clock = trio.lowlevel.current_clock().current_time
-        # In a thread, a command may already be running when the first query is parked.
-        if machine.blocking and isinstance(group, LocalGroup):
-            group.parking()
-
-
-T = TypeVar("T", bound=Replicated)
-
-
-def make_stub(kind: type[T]) -> T:
-    """Return a stateless proxy of class `kind`, for a client. Bind it with `join_group`."""
-    stub = kind.__new__(cast("type[T]", stub_class(kind)))
-    stub._trioraft.version = stub._trioraft.level = 0
-    stub._trioraft.has_history = True  # the contacted node makes a new group strict
-    return stub
-
-
-def calls_of(machine: Replicated) -> Calls:
-    """Return the library's state for an object. This is a function because the object's public
-    names belong to the user.
-    """
-    return machine._trioraft
-
-
-def newest_version(kind: type[Replicated]) -> int:
-    """Return the highest version that a class defines."""
-    return kind._trioraft_newest
-
-
-def library_method(machine: Replicated, name: str) -> Callable[..., Any] | None:
-    """Return a method marked by `of_library`, even if a subclass has reused its name. Return None
-    if the class has no such method.
-    """
-    method = machine._trioraft_methods.get(LIBRARY_PREFIX + name)
-    return None if method is None else method.__get__(machine)
-
-
-def commands_of(kind: type[Replicated]) -> dict[str, Command[..., Any]]:
-    """Return the commands of a class by name, except those marked by `of_library`."""
-    return {
-        name: method
-        for name, method in kind._trioraft_methods.items()
-        if isinstance(method, Command) and not is_of_library(method)
-    }
-
-
-def run_alone(
-    machine: Replicated, body: Body, arguments: dict[str, Any], context: ApplyContext | None
-) -> Any:
-    """Run a body on an object without a group, and return its result. Exceptions propagate.
-
-    Args:
-        arguments: the packed arguments.
-        context: None for a query.
-    """
-    calls = machine._trioraft
-    calls._running = Running(threading.get_ident(), body.name, context)
-    try:
-        with machine._trioraft_alone(context):
-            if calls.journal is None or context is None:
-                return body.run(machine, arguments)
-            return calls.journal.run(body, arguments)
-    finally:
-        calls._running = None
