@@ -370,7 +370,7 @@ async def test_calls_beyond_calls_max_are_rejected(virtual_time: None) -> None:
 
 async def test_disconnecting_closes_the_clients_session(virtual_time: None) -> None:
     def sessions(cluster: Cluster) -> int:
-        return len(driver_of(cluster.nodes[1].group()).applier._sessions._sessions)
+        return len(driver_of(cluster.nodes[1].group()).applier.runner.sessions._sessions)
 
     with trio.fail_after(60):
         async with running_tallies() as cluster:

@@ -124,7 +124,7 @@ async def test_a_client_cannot_set_the_session_limit(virtual_time: None) -> None
                 cluster.nodes[1].group().key, RequestKind.SESSION, encode_open(1), waiter
             )
             await waiter.wait()
-            sessions = driver_of((await cluster.leader()).group()).applier._sessions._sessions
+            sessions = driver_of((await cluster.leader()).group()).applier.runner.sessions._sessions
             assert len(sessions) == 2
 
 

@@ -22,7 +22,7 @@ from trioraft import (
     step,
 )
 from trioraft.client._tail import RemoteTail
-from trioraft.group import _applier
+from trioraft.group import _entries
 from trioraft.objects import Map, Queue
 from trioraft.replicated import Call, _journal, _replicated, calls_of, open_answer
 from trioraft.replicated._batches import is_built_in
@@ -225,7 +225,7 @@ async def test_results_may_exceed_a_frame_and_the_cache_together(where):
         assert len(await board.keys()) == count + 11
         assert largest_batch(cluster) >= count + 9
         await board.pin(0)  # acknowledges the results
-        assert held_bytes(group_of(cluster)._driver.applier._sessions) == 0
+        assert held_bytes(group_of(cluster)._driver.applier.runner.sessions) == 0
 
 
 @pytest.mark.slow
@@ -288,7 +288,7 @@ async def test_a_thread_finishes_a_batch(cause, monkeypatch):
     async with running() as cluster:
         await cluster.object.pin(0)
         if cause == "time":
-            monkeypatch.setattr(_applier, "SLICE_SECONDS", 0)
+            monkeypatch.setattr(_entries, "SLICE_SECONDS", 0)
         if cause == "restart":  # on one replica only
             slow = calls_of(cluster.on(1))
             monkeypatch.setattr(_journal, "_WEIGH_SECONDS", -1)
@@ -409,9 +409,9 @@ async def test_a_stop_in_the_middle_of_a_batch_takes_no_snapshot():
         await gather(cluster.object.pin, range(10))
         applier = group_of(cluster)._driver.applier
         assert applier.finish_stopped()
-        applier._sessions._unfinished = {1: b""}
+        applier.runner.sessions._unfinished = {1: b""}
         assert not applier.finish_stopped()
-        applier._sessions._unfinished = None
+        applier.runner.sessions._unfinished = None
 
 
 async def test_call_numbers_survive_snapshots_and_restarts():

@@ -26,7 +26,7 @@ Modules:
 - API: `_group`, `_status`, `_local_group` (for replicated objects), `_deprecated`
 - execution: `_driver`, `_scheduler`, `_stepper`, `_inbox`, `_nursery`, `_startup`, `_context`
 - state machine: `_applier`, `_queries`, `_parking`, `_views`, `_codec`, `_backlog`, `_walks`,
-  `_walk_slots`, `_numbering`, `snapshots`
+  `_walk_slots`, `_entries`, `_numbering`, `snapshots`
 - requests: `_requests`, `_retries`, `_leadership`, `_levels`, `_tracing`
 - diagnosis: `_problems`, `_divergence`, `_state_check`, `_replay`
 """

@@ -31,24 +31,22 @@ from .._errors import (
     StorageError,
 )
 from .._fairness import yielding_gil
-from .._machine import ApplyContext, Codec, StateMachine
+from .._machine import Codec, StateMachine
 from .._types import EntryId, GroupKey, Index
 from ..core import Entry, EntryKind
 from ..sessions import (
-    BATCH_LEVEL,
     IndexWaiters,
     Proposals,
     Question,
-    Result,
-    SessionTable,
     StoredSessions,
     Token,
     Waiter,
     command_of,
     is_batch,
 )
-from ..wire import boundary_in, is_of_renumbering, original
+from ..wire import original
 from ._context import Host
+from ._entries import SLICE_SECONDS, EntryRunner
 from ._inbox import Inbox
 from ._numbering import Numbering
 from ._nursery import Nursery
@@ -57,8 +55,8 @@ from ._queries import SLOW_SECONDS, QueryRunner, QueryThreads
 from ._startup import find_renumbered
 from ._views import ViewRequest, Views
 from ._walk_slots import walk_slot
-from ._walks import LONG_BYTES, Offload, Postponed, Walkable, is_large, is_long
-from .snapshots._restoring import defines, restore_machine
+from ._walks import Offload, Postponed, Walkable
+from .snapshots._restoring import restore_machine
 
 if TYPE_CHECKING:
     from ..storage import LogStorage
@@ -67,11 +65,6 @@ T = TypeVar("T")
 
 SLICE: Final = 256
 """Entries applied between two checkpoints: about a millisecond for a fast state machine."""
-
-SLICE_SECONDS: Final = 0.05
-"""A slice on the event loop ends after this time. A worker thread delivers its results after this
-time, and continues unless the state machine is needed for something else.
-"""
 
 RETRY_SECONDS: Final = 1.0
 """The delay before retrying when a state machine could not store its state (`is_transient`)."""
@@ -82,10 +75,6 @@ _WALK_PATIENCE: Final = 30.0
 _PACE_UNKNOWN: Final = 0.001
 
 _COMMAND: Final = EntryKind.COMMAND  # needed per entry, and an enum lookup is slow
-_SESSION: Final = EntryKind.SESSION
-
-_new: Final = tuple.__new__
-"""Creates a named tuple in half the time of calling its class."""
 
 # Shared placeholders that keep idle groups small.
 _NO_WAITERS: Final = IndexWaiters()
@@ -110,11 +99,10 @@ class Applier:
     """Applies entries in order, each exactly once per state machine instance."""
 
     __slots__ = (
-        *("_calls", "_codec", "_commands", "_done", "_failure", "_has_to_wait", "_host", "_inbox"),
-        *("_is_busy", "_key", "_log", "_machine", "_moved_at", "_node_id", "_paces", "_proposals"),
+        *("_calls", "_codec", "_done", "_failure", "_has_to_wait", "_host", "_inbox"),
+        *("_is_busy", "_key", "_log", "_machine", "_moved_at", "_paces", "_proposals"),
         *(
             "_restore_scope",
-            "_sessions",
             "_snapshot",
             "_search_to",
             "_skip_to",
@@ -123,7 +111,7 @@ class Applier:
             "_waiting",
         ),
         *("applied_bytes", "applied_index", "closed_error", "halted", "is_restoring", "level"),
-        *("_replay_to", "call_bytes", "extra_calls"),
+        *("_replay_to", "call_bytes", "extra_calls", "runner"),
         *("parking", "queries", "queue", "run_query", "threads", "uses", "views", "walk"),
     )
 
@@ -138,16 +126,12 @@ class Applier:
         host: Host,
     ) -> None:
         limit_zone_depth()
-        self._key, self._node_id = key, host.node_id
+        self._key = key
         self._machine, self._codec = machine, codec
         # What the library keeps for a replicated object.
         self._calls: Any = getattr(machine, "_trioraft", None)
         self._proposals, self._log, self._inbox = proposals, log, inbox
-        self._sessions = (
-            StoredSessions(machine.declared_errors, machine)
-            if defines(machine, "store_state")
-            else SessionTable(machine.declared_errors)
-        )
+        self.runner: Final = EntryRunner(self, key, machine, codec, host)
         self._host, self.threads = host, host.apply_threads
         self._thread_scope: trio.CancelScope | None = None
         self._restore_scope: trio.CancelScope | None = None
@@ -160,7 +144,6 @@ class Applier:
         self._moved_at = 0.0
         # Callbacks, with arguments, that the worker thread queues for the event loop.
         self._done = _NOTHING_DONE
-        self._commands = 0  # commands run since the last measurement
         # The last two measurements of seconds per command.
         self._paces = (_PACE_UNKNOWN, _PACE_UNKNOWN)
         self._snapshot: EntryId | None = None  # to be restored before any further entry
@@ -208,17 +191,11 @@ class Applier:
             self.applied_index = applied
             if applied and self._machine._trioraft_has_levels:
                 # Load the stored level now, because the next entry may be a long time away.
-                self.views.pending += (ViewRequest(int, self._load_level, None),)
+                self.views.pending += (ViewRequest(int, self.runner.load_level, None),)
         else:
             self.restore(snapshot)
             self._search_to = last
             self.wake()
-
-    def _load_level(self) -> None:
-        """Pass the session table's level to the state machine. Runs in the thread of commands."""
-        self._sessions.load()
-        self._machine._trioraft_set_level(self._sessions.level)
-        self.level = max(self.level, self._sessions.level)
 
     def wake(self) -> None:
         """Schedule a step of the driver."""
@@ -416,9 +393,9 @@ class Applier:
         for entry in entries:
             try:
                 result, error = (
-                    self._run_command(entry, entry.payload)
+                    self.runner.run_command(entry, entry.payload)
                     if entry.kind is _COMMAND
-                    else self._apply(entry)
+                    else self.runner.apply(entry)
                 )
             except Postponed as postponed:
                 self._postpone(entry, postponed)
@@ -432,9 +409,9 @@ class Applier:
                 self.queue[:0] = entries[entry.index - entries[0].index + 1 :]
                 break
             since = now
-        if self._commands:  # `_note_pace`, inlined
-            self._paces = self._paces[1], (now - begun) / self._commands
-            self._commands = 0
+        if self.runner.commands:  # `_note_pace`, inlined
+            self._paces = self._paces[1], (now - begun) / self.runner.commands
+            self.runner.commands = 0
         if self._calls is not None and self._calls.exchange is not None:  # `_note_change`, inlined
             self._host.exchange_changed(self._key.group_id)
 
@@ -474,8 +451,8 @@ class Applier:
         self._slow_reported_until = perf_counter()
         if isinstance(argument, Entry):
             argument = original(argument)
-            if argument.kind is _SESSION and is_batch(argument.payload):
-                return  # `_apply_calls` names the slow ones
+            if argument.kind is EntryKind.SESSION and is_batch(argument.payload):
+                return  # the runner names the slow ones
             payload = (
                 command_of(argument.payload)
                 if argument.kind is EntryKind.SESSION
@@ -484,11 +461,7 @@ class Applier:
             if payload is None or argument.kind not in (EntryKind.SESSION, EntryKind.COMMAND):
                 return  # no user code ran, so the process was probably descheduled
             argument = self._codec.decode(payload)
-        self._note_blocked(self._machine._trioraft_code(method, argument), seconds)
-
-    def _note_blocked(self, code: str, seconds: float) -> None:
-        if seconds >= SLOW_SECONDS:
-            self._host.loop_blocked(self._key.group_id, code, seconds)
+        self.runner.note_blocked(self._machine._trioraft_code(method, argument), seconds)
 
     async def _apply_in_thread(
         self, batch: list[Entry], asked: list[Question] | None = None
@@ -533,10 +506,10 @@ class Applier:
                 (self.queries.questions.tell, (self.queries.answer_all(asked), applied))
             )
         stored, done = 0, self._done
-        if stores := isinstance(self._sessions, StoredSessions):
+        if stores := isinstance(self.runner.sessions, StoredSessions):
             done = []  # withheld until stored
-            self._load_level()
-        database, level = self.queries.database, self._sessions.level
+            self.runner.load_level()
+        database, level = self.queries.database, self.runner.sessions.level
         begun = perf_counter()
         for number, entry in enumerate(batch, 1):
             try:
@@ -544,11 +517,13 @@ class Applier:
                     self._store(entry.index - 1)
                     self._done.extend(done)
                     stored, done = number - 1, []
-                done.append((self._applied, (entry, *self._apply(entry))))
+                done.append((self._applied, (entry, *self.runner.apply(entry))))
                 is_slow = perf_counter() >= begun + SLICE_SECONDS
                 # A new level ends the transaction, so all its commands follow the same rules.
-                if stores and (is_slow or number == len(batch) or level != self._sessions.level):
-                    level = self._sessions.level
+                if stores and (
+                    is_slow or number == len(batch) or level != self.runner.sessions.level
+                ):
+                    level = self.runner.sessions.level
                     self._store(entry.index)
                     self._done.extend(done)
                     stored, done = number, []
@@ -576,13 +551,13 @@ class Applier:
 
     def _store(self, index: Index) -> None:
         """Make the state machine store its state and the session table as of `index`."""
-        sessions = self._sessions
+        sessions = self.runner.sessions
         try:
             if isinstance(sessions, StoredSessions):
                 sessions.store(index)
         except (KeyboardInterrupt, trio.Cancelled):
             raise
-        except BaseException as error:  # as in `_run_command`
+        except BaseException as error:  # as in `EntryRunner.run_command`
             code = f"{type(self._machine).__name__}.store_state()"
             raise StateMachineError(self._key.group_id, index, code, error) from error
 
@@ -590,7 +565,7 @@ class Applier:
         """Handle a transient failure to store. The state machine has rolled back, so roll back the
         session table too, and retry later.
         """
-        self._sessions = StoredSessions(self._machine.declared_errors, self._machine)
+        self.runner.sessions = StoredSessions(self._machine.declared_errors, self._machine)
         self._has_to_wait = True
         text = f"{error}; this replica is paused, and retries every second"
         self._host.announcer.log_failure(f"storing group {self._key.group_id}", text, error)
@@ -618,7 +593,7 @@ class Applier:
             ):
                 return False
             self._deliver_results()
-        return self._failure is None and not self._sessions.batch_place
+        return self._failure is None and not self.runner.sessions.batch_place
 
     def _fail(self, error: Exception) -> None:
         self._failure = error
@@ -626,9 +601,9 @@ class Applier:
     def _note_pace(self, begun: float) -> None:
         # Uses real time: a slice takes no time on a mock clock, and threads cannot read Trio's
         # clock.
-        if self._commands:
-            self._paces = (self._paces[1], (perf_counter() - begun) / self._commands)
-            self._commands = 0
+        if self.runner.commands:
+            self._paces = (self._paces[1], (perf_counter() - begun) / self.runner.commands)
+            self.runner.commands = 0
 
     @property
     def pace(self) -> float:
@@ -649,7 +624,7 @@ class Applier:
             if self.is_closed():
                 return None
             return await self._in_thread(
-                partial(walkable.run_in_thread, walking, self._note_blocked)
+                partial(walkable.run_in_thread, walking, self.runner.note_blocked)
             )
 
     async def _in_thread(self, code: Callable[[], T]) -> T | None:
@@ -663,121 +638,6 @@ class Applier:
 
     def is_closed(self) -> bool:
         return self.closed_error is not None
-
-    def _apply(self, entry: Entry) -> Result:
-        if entry.kind is _COMMAND:
-            return self._run_command(entry, entry.payload)
-        if entry.kind is _SESSION:
-            if is_of_renumbering(entry.payload):
-                return self._apply_renumbering(entry)
-            level = self._sessions.level
-            if is_batch(entry.payload) and self._calls is not None and level >= BATCH_LEVEL:
-                return self._apply_calls(entry)
-            result = self._sessions.apply(
-                entry.index, entry.payload, lambda command: self._run_command(entry, command)
-            )
-            if self._sessions.level != level:
-                self._load_level()
-            return result
-        return entry.index, None
-
-    def _apply_calls(self, entry: Entry) -> Result:
-        """Apply a batch of calls. An entry cannot be sliced, so a thread finishes a slow one."""
-        calls, commands, numbers = self._calls, self._commands, self.numbers
-        numbers.begin(entry.index)
-        now = perf_counter()
-        end = now + SLICE_SECONDS
-
-        def run(command: bytes) -> Result:
-            nonlocal now
-            if now >= end and calls.may_postpone:
-                raise Postponed
-            numbers.place = self._sessions.batch_place
-            result = self._run_command(entry, command)
-            before, now = now, perf_counter()
-            if now - before >= SLOW_SECONDS and calls.may_postpone:
-                code = self._machine._trioraft_code("apply", self._codec.decode(command))
-                self._note_blocked(code, now - before)
-            return result
-
-        try:
-            results, error = self._sessions.apply(entry.index, entry.payload, run)
-        finally:
-            numbers.place = 0
-            self._commands = commands + 1  # the backlog multiplies `pace` by a number of entries
-        if results:
-            numbers.take(len(results))
-        return results, error
-
-    def _apply_renumbering(self, entry: Entry) -> Result:
-        """Apply an entry that a restore or a forced recovery wrote (`wire._renumbering`)."""
-        if (logged := original(entry)) is not entry:
-            self.numbers.shift = entry.index - logged.index
-            result = self._apply(logged)
-            self.numbers.shift = 0
-            return result
-        if boundary := boundary_in(entry):
-            # Only a replay finds the last call number, so the offline commands cannot report this.
-            if (last := boundary.last + self.numbers.lead) >= boundary.start:
-                self._host.announcer.warn(
-                    f"token floor {self._key.group_id}",
-                    "group %d had passed the token floor of its restore or recovery (up to %d), and"
-                    " continues 2**32 higher. Tokens repeat if the same data is used twice this"
-                    " way: pass a higher --token-floor",
-                    *(self._key.group_id, last),
-                )
-            self.numbers.end_history(entry.index, boundary)
-        end_history = getattr(self._machine, "_trioraft_end_history", None)
-        if end_history and boundary:
-            self.uses += 1
-            end_history(entry.index, boundary.is_committed)
-        return entry.index, None
-
-    def _run_command(self, entry: Entry, payload: bytes) -> Result:
-        if (
-            len(payload) > LONG_BYTES
-            and self._calls
-            and self._calls.may_postpone
-            and is_long(payload)
-        ):
-            raise Postponed
-        self._commands += 1
-        self.uses += 1
-        group_id = self._key.group_id
-        try:
-            command = self._codec.decode(payload)
-        except (KeyboardInterrupt, trio.Cancelled):
-            raise  # these concern the whole program
-        except BaseException as error:  # even if declared: other replicas may have decoded it
-            raise StateMachineError(
-                group_id, entry.index, f"{type(self._codec).__name__}.decode()", error
-            ) from error
-        try:
-            context = _new(
-                ApplyContext,
-                (group_id, entry.index, entry.term, self._node_id, entry.time / 1000),
-            )
-            if self.walk is not None:
-                return self._apply_walking(self.walk, command, context, len(payload)), None
-            return self._machine.apply(command, context), None
-        except (KeyboardInterrupt, trio.Cancelled, Postponed):
-            raise
-        except BaseException as error:  # even SystemExit stops only this group
-            if isinstance(error, Exception) and self._machine._trioraft_is_result(error):
-                return None, error
-            raise StateMachineError(
-                group_id, entry.index, self._machine._trioraft_code("apply", command), error
-            ) from error
-
-    def _apply_walking(self, walk: Offload, command: Any, context: ApplyContext, size: int) -> Any:
-        """Apply a command in the thread of a long walk."""
-        if (resume := walk.resume) is not None:
-            walk.resume = None
-            return resume()
-        walkable = self.walkable
-        if walkable and (walkable.is_long(command) or (size > LONG_BYTES and is_large([command]))):
-            walk.begin_survey(walkable)  # it may store a large value
-        return self._machine.apply(command, context)
 
     def _applied(self, entry: Entry, result: Any, error: Exception | None) -> None:
         index = entry.index
@@ -823,9 +683,9 @@ class Applier:
                         self._key, self._log, stored, at.index + 1, last
                     )
                 if not position:
-                    self._sessions = await restore_machine(
+                    self.runner.sessions = await restore_machine(
                         self._machine,
-                        self._sessions,
+                        self.runner.sessions,
                         self._log.snapshots,
                         self._key,
                         at,
@@ -843,7 +703,7 @@ class Applier:
             self._proposals.begin_term(at.term)
             self.numbers.restored(at.index)
             self.uses += 1
-            self.halted, self.level = None, max(self.level, self._sessions.level)
+            self.halted, self.level = None, max(self.level, self.runner.sessions.level)
             self._advance(at.index)
             self._survey()
         # A failure is ignored if a newer snapshot is pending, which may have replaced this file.
@@ -857,7 +717,7 @@ class Applier:
 
     def session_records(self) -> Iterator[Any]:
         """Return the session table as the records that lead a snapshot."""
-        return self._sessions.records()
+        return self.runner.sessions.records()
 
     # --- callers that wait for an index -----------------------------------------------------------
 
