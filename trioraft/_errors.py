@@ -506,7 +506,12 @@ class UnsupportedTypeError(WireError):
     """A value is not serializable because of its type, so an annotation may make it so."""
 
 
+class LostResultError(ResultError):
+    """A command's response was lost, and its retry found no cached result."""
+
+
 INTERNAL_ERRORS: Final[tuple[type[RaftError], ...]] = (
+    LostResultError,
     UnknownMethodError,
     NotReplicatedError,
     FeatureLevelError,

@@ -20,8 +20,10 @@ from trioraft import (
 from trioraft._errors import (
     INTERNAL_ERRORS,
     FeatureLevelError,
+    LostResultError,
     NotReplicatedError,
     RejectedError,
+    ResultError,
     UnknownMethodError,
     UnsupportedTypeError,
 )
@@ -86,6 +88,11 @@ def check_releases_recognize(error: RaftError, base: type[RaftError], words: str
         (TransportError("wrong-store", 2, "rejected by this node: no"), RejectedError),
         (ConfigError(f"there is no group {NO_METHOD!r}"), ConfigError),
         (VersionError("Map.put_many() is not known to the contacted node"), VersionError),
+        (
+            ResultError("the command was applied, once, and its answer was lost on the way: no"),
+            LostResultError,
+        ),
+        (ResultError("take() was executed, but its result is malformed"), ResultError),
         (WireError(NO_METHOD), WireError),
     ],
 )

@@ -14,8 +14,9 @@ from tests.client.kit import connect
 from tests.clocks import jump
 from tests.replicated.kit import OneLog
 from trioraft import ConfigError, GroupStoppedError, OutcomeUnknownError, ResultError
+from trioraft._errors import LostResultError
 from trioraft.objects import Job, LeaseLostError, Queue, QueueFullError, _queue
-from trioraft.sessions import LOST_RESULT, Session
+from trioraft.sessions import Session
 from trioraft.testing import UNKNOWN
 
 from .kit import Client, NodeKilledError, ObjectCluster, running_objects
@@ -56,7 +57,7 @@ async def test_jobs_come_in_the_order_in_which_they_are_due(
 async def test_a_lost_result_does_not_use_an_attempt(
     virtual_time: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    propose, losses = Session.propose, [ResultError(LOST_RESULT)] * 7
+    propose, losses = Session.propose, [LostResultError("lost")] * 7
 
     async def lossy(session: Session, command: Any, **options: Any) -> Any:
         result = await propose(session, command, **options)

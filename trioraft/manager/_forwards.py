@@ -29,6 +29,7 @@ from .._errors import (
     EntryTooLargeError,
     GroupNotFoundError,
     GroupStoppedError,
+    LostResultError,
     NotLeaderError,
     OutcomeUnknownError,
     ProposalDroppedError,
@@ -197,7 +198,7 @@ def decode_outcome(group: Driver, kind: RequestKind, reply: ForwardReply) -> Res
         case ForwardOutcome.REFUSED:
             return ConfigError(str(body))
         case ForwardOutcome.NOT_KEPT:
-            return ResultError(str(body))
+            return LostResultError(str(body))
         case ForwardOutcome.UNKNOWN:
             index, term, reason = body
             return unknown_outcome(

@@ -27,17 +27,16 @@ import trio
 
 from .._errors import (
     ConfigError,
+    LostResultError,
     NotLeaderError,
     OutcomeUnknownError,
     RaftError,
-    ResultError,
     check_seconds,
     check_whole,
     explain,
     repr_of,
 )
 from ..replicated import Body, NotYet, SortedDict, checked, command, of_library, query
-from ..sessions import LOST_RESULT
 from ._collections import take_page
 from ._dispatch import Dispatch, LogClock
 from ._leases import (
@@ -468,11 +467,8 @@ class Queue(WithQuota, Generic[V]):
         """Ask for a job, and put it back if the result does not arrive."""
         try:
             for _ in range(_RETAKES):
-                try:
+                with suppress(LostResultError):
                     return await take(key, lease)
-                except ResultError as error:
-                    if LOST_RESULT not in str(error):  # this job can never be delivered
-                        raise
                 with suppress(LeaseLostError):
                     await self.put_back(key)
             return await take(key, lease)

@@ -26,7 +26,6 @@ from ._batcher import (
 )
 from ._session import FINAL_ERRORS as FINAL_ERRORS, Session as Session, check_number as check_number
 from ._session_table import (
-    LOST_RESULT as LOST_RESULT,
     OWNERS_LEVEL as OWNERS_LEVEL,
     Result as Result,
     SessionTable as SessionTable,

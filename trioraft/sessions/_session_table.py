@@ -49,8 +49,8 @@ import attrs
 
 from .. import _features
 from .._errors import (
+    LostResultError,
     RaftError,
-    ResultError,
     SessionExpiredError,
     SnapshotError,
     VersionError,
@@ -133,8 +133,6 @@ ANSWER_BYTES_MAX: Final = 256 << 10
 
 ANSWER_BYTES_MAX_OF_GROUP: Final = 64 << 20
 """The maximum total size of cached results."""
-
-LOST_RESULT: Final = "the command was applied, once, and its answer was lost on the way"
 
 _SHORT_BYTES: Final = 2 << 10
 """A result up to this size is never held, and always in the response of its batch."""
@@ -466,9 +464,9 @@ class SessionTable:
                 # constructor. Neither may stop the group.
                 with contextlib.suppress(Exception):
                     return None, rebuild_error(self._declared, description)
-        return None, ResultError(
-            f"{LOST_RESULT}: the result was too large to be cached for a retry, or not"
-            " serializable. Do not repeat the command"
+        return None, LostResultError(
+            "the command was applied, once, and its answer was lost on the way: the result was too"
+            " large to be cached for a retry, or not serializable. Do not repeat the command"
         )
 
     # --- snapshots --------------------------------------------------------------------------------

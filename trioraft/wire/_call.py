@@ -219,6 +219,7 @@ _RELEASED_TEXTS: Final[dict[type[RaftError], str]] = {
     _errors.UnknownMethodError: r"^node \d+ knows no method '(?P<method>[^']*)'",
     _errors.NotReplicatedError: "is not a Replicated subclass$|which is no replicated object:",
     _errors.FeatureLevelError: r"needs feature level \d+, and group",
+    _errors.LostResultError: "^the command was applied, once, and its answer was lost",
     _errors.RejectedError: "(?:rejected|refused) by (?:the other side|this node|this client):",
 }
 """How releases up to d51722c2 report these errors. Named groups become attributes.
