@@ -77,10 +77,22 @@ async def test_fencing_tokens_are_log_indexes(totals):
         assert totals["batches split"]
 
 
+class Prices(Map):
+    """Its next deploy may add a method that reads `context.index`."""
+
+
+@pytest.mark.parametrize("kind", [Map, Map[int], Prices])
+async def test_only_a_subclass_needs_an_entry_per_step(kind):
+    async with running(kind) as cluster:
+        await cluster.atomically(*[step(cluster.object.put, "key", 0)] * 16)
+        assert (await group_of(cluster).read_barrier() > 16) == (kind is Prices)
+
+
 @everywhere
 async def test_a_watch_sees_each_later_change(where, totals):
     async with running(Map) as cluster:
         store = caller_of(cluster, where)
+        await cluster.atomically(*[step(cluster.object.put, "old", 0)] * 16)  # starts call numbers
         await gather(partial(store.put, "old"), range(50))
         watch = store.watch()
         versions = await gather(partial(store.put, "new"), range(50))
@@ -97,7 +109,7 @@ async def test_each_call_counts_once_under_faults(where, seed, totals):
                 sums += await gather(counter.add, [1] * 12)
                 await trio.sleep(1)
         known = [each for each in sums if type(each) is int]
-        assert len({*known}) == len(known) <= await cluster.object.get() <= len(sums)
+        assert 0 < len({*known}) == len(known) <= await cluster.object.get() <= len(sums)
         assert totals["batches split"]
 
 

@@ -89,7 +89,6 @@ def _check_token(token: object) -> None:
 class _Places(WithLines):
     """The state machine behind `Lock`, `Semaphore` and `Election`: names with slots."""
 
-    _trioraft_has_tokens = True  # they stay log indexes, so the group gets no call numbers
     _trioraft_timed: ClassVar = frozenset({"_in_the_way", "trioraft._trioraft_turn"})
     """The queries that depend on a replica's `Ages`, so that a test kit cannot replay them."""
 

@@ -211,7 +211,6 @@ class Queue(WithQuota, Generic[V]):
         QueueFullError,
     )
     _trioraft_counted = ("_jobs", "_dead")
-    _trioraft_has_tokens = True  # they stay log indexes, so the group gets no call numbers
     _trioraft_has_settings = True  # so a new group takes a snapshot at once
 
     if not TYPE_CHECKING:

@@ -21,9 +21,7 @@ _QUERY_SECONDS: Final = 0.02
 
 @per_class
 def is_built_in(kind: type[Replicated]) -> bool:
-    """Whether a class is an in-memory built-in type, with no method added or overridden. Any other
-    code that is not strict may take `context.index` for a log index.
-    """
+    """Whether a class is an in-memory built-in type, with no method added or overridden."""
     if kind.store_state is not StateMachine.store_state:
         return False
     return any(
@@ -35,6 +33,13 @@ def is_built_in(kind: type[Replicated]) -> bool:
         for name, value in vars(base).items()
         if not name.startswith(("_trioraft", "__dict__", "__weakref__", "__annotate"))
     )
+
+
+def hides_index(kind: type[Replicated]) -> bool:
+    """Whether no program can see a class's `context.index`, and take it for a log index. Locks and
+    queues hand it out as a token, and a subclass may gain a method in its next deploy.
+    """
+    return is_built_in(kind) and kind.__name__ in ("Counter", "Map", "Set")
 
 
 def _is_user_code(value: Any) -> bool:

@@ -17,7 +17,7 @@ from .._machine import ApplyContext
 from .._types import Index
 from ..group import Numbering, Postponed, is_large
 from ..sessions import BATCH_LEVEL
-from ._batches import is_built_in
+from ._batches import hides_index, is_built_in
 from ._body import Body
 from ._caller import ObjectCaller, ObjectGroup
 from ._checking import check_exchange
@@ -137,8 +137,7 @@ class Calls:
     @property
     def may_number(self) -> bool:
         """Whether this node may start call numbers for the waiting line. Applying never asks."""
-        has_tokens = getattr(self._machine, "_trioraft_has_tokens", False)
-        return self.may_batch and not (self.lacks_strictness or has_tokens)
+        return self.may_batch and (self.is_strict or hides_index(type(self._machine)))
 
     def log_index(self, index: Index) -> Index:
         """Return the index of the entry that runs the command with this `context.index`."""

@@ -235,7 +235,7 @@ class Replicated(StateMachine):
         """The log position and timestamp of the running command.
 
         `index` is unique and increases with each command, so it can serve as a fencing token. In a
-        group that is strict or has had a built-in type, it need not be the index of a log entry.
+        group that is strict, or once was a plain map, set or counter, it need not be a log index.
         `time` is equal on all replicas and never decreases, so it can drive expiry.
 
         Raises:

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from .._errors import (
     BusyError,
+    EntryTooLargeError,
     NotLeaderError,
     ProposalDroppedError,
     SessionExpiredError,
@@ -18,7 +19,13 @@ from .._errors import (
 from ._session_table import fit_response, split_entry
 from ._waiter import Token
 
-_NOT_RUN: Final = (BusyError, NotLeaderError, ProposalDroppedError, SessionExpiredError)
+_NOT_RUN: Final = (
+    BusyError,
+    EntryTooLargeError,
+    NotLeaderError,
+    ProposalDroppedError,
+    SessionExpiredError,
+)
 """After any other error, a call may have run."""
 
 

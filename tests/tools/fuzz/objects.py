@@ -71,7 +71,7 @@ from trioraft.sessions import (
     encode_level,
     encode_open,
 )
-from trioraft.sessions._session_table import encode_call
+from trioraft.sessions._session_table import encode_call, split_entry
 from trioraft.wire import decode_value, encode_value
 
 from .mutations import mutate, mutate_encoded
@@ -288,6 +288,10 @@ def apply_batch(given: Case) -> None:
     entry = encode_call(2, 0, 0, encode_batch(admitted))
     first = table.apply(1000, entry, run)[0], len(ran)
     assert (table.apply(1001, entry, run)[0], len(ran)) == first, "it ran twice"
+    if admitted:
+        for index, part in enumerate(split_entry(entry).values(), 1002):
+            table.apply(index, part, run)
+        assert len(ran) == first[1], "it ran again after a split"
 
 
 def _batches_of_calls(cases: list[Case]) -> list[Case]:

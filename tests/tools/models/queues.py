@@ -207,6 +207,4 @@ async def run(seed: int, make: Callable[[], Any] | None = None) -> Counter[str]:
             model.totals, jobs=len(model.finished), deliveries=len(workload.started)
         )
         world.totals["dead letters"] += len(model.dead)
-        sizes = Counter(entry.index for entry in world.cluster.history.applied.values())
-        world.totals["batches"] += sum(size > 1 for size in sizes.values())
     return world.totals

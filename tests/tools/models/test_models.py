@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
@@ -13,6 +14,7 @@ import pytest
 import trio
 
 from tests import progress
+from tests.tools.batches import counting_batches
 from trioraft import command
 from trioraft.group import Parking
 from trioraft.objects import AcquireTimeoutError, Lock, Map, Queue
@@ -27,10 +29,11 @@ from .run import run_seed
     [("lock", "pairs of waiters served in order"), ("queue", "jobs"), ("map", "watches resumed")],
 )
 def test_a_history_fits_the_model(model: str, event: str) -> None:
-    totals = run_seed(model, 2 if model == "lock" else 1)  # seed 1 loses messages throughout
+    with counting_batches(batches := Counter[str]()):
+        totals = run_seed(model, 2 if model == "lock" else 1)  # seed 1 loses messages throughout
     assert totals["faults"]
     assert totals[event]
-    assert model != "queue" or totals["batches"]
+    assert model != "queue" or batches["batches split"]
 
 
 @pytest.mark.slow

@@ -364,7 +364,7 @@ class NodeService:
         if admitted == given:
             return command
         if not admitted or len(command := encode_batch(admitted)) > group.config.entry_bytes_max:
-            raise ConfigError("these calls cannot share an entry: send them one by one")
+            raise ConfigError("these calls cannot share a request: send them one by one")
         return command
 
     def _check_command(
