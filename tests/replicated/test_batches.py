@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 import trio
+import trio.testing
 
 import trioraft
 from trioraft import (
@@ -32,6 +33,7 @@ from trioraft.sessions import (
     encode_batch,
     encode_level,
     encode_open,
+    with_owner,
 )
 from trioraft.sessions._session_table import encode_call
 from trioraft.testing import raft_cluster
@@ -216,6 +218,22 @@ async def test_calls_stay_in_order_when_callers_leave_or_send_alone(where):
 
 
 @everywhere
+async def test_a_call_outlives_the_cancelled_call_that_was_opening_its_session(where):
+    async with running() as cluster:
+        board = caller_of(cluster, where)
+        await board.pin(0)
+        for key in range(1, 13):  # the order in which cancelled tasks end is random
+            calls_of(board).caller._session = None
+            with trio.fail_after(5):
+                async with trio.open_nursery() as staying, trio.open_nursery() as leaving:
+                    for nursery in leaving, leaving, staying:
+                        nursery.start_soon(board.pin, key)
+                        await trio.testing.wait_all_tasks_blocked()
+                    leaving.cancel_scope.cancel()
+        assert await board.keys() == [*range(13)]
+
+
+@everywhere
 async def test_results_may_exceed_a_frame_and_the_cache_together(where):
     async with running(config=GroupConfig()) as cluster:
         count = 40  # a node queues only 16 MiB for a client
@@ -251,6 +269,20 @@ def test_results_are_held_within_a_limit_until_acknowledged(size, monkeypatch):
     for _ in range(2):
         assert apply(encode_call(1, 4, 3, b"a")) == result
     assert (len(runs), held_bytes(table)) == (4, size)
+
+
+def test_held_results_outlast_the_eviction_of_their_session(monkeypatch):
+    monkeypatch.setattr(_session_table, "_EVICTED_MAX", 1)
+    table, result = SessionTable(()), (bytes(100_000), None)
+    apply = partial(table.apply, run=lambda _: result)
+    apply(1, encode_level(5))
+    for session in (2, 4, 6):
+        apply(session, encode_open(1))
+        apply(session + 1, encode_call(session, 1, 0, b"a"))
+    retry = encode_call(4, 1, 0, b"a")
+    assert table.apply(8, retry, pytest.fail) == result
+    for entry in with_owner("eve", retry), encode_call(4, 2, 0, b"a"), encode_call(2, 1, 0, b"a"):
+        assert type(table.apply(9, entry, pytest.fail)[1]) is trioraft.SessionExpiredError
 
 
 def held_bytes(table):

@@ -140,3 +140,11 @@ async def test_the_response_fits_into_a_frame():
 def test_a_malformed_batch_is_not_logged():
     with pytest.raises(WireError, match="must be a batch"):
         split_batch(encode_call(7, 0, 0, b"call"), Waiter())
+
+
+async def test_large_results_arrive_although_their_sessions_are_evicted():
+    async with running(Queue, config=GroupConfig(sessions_max=1)) as cluster:
+        await gather(cluster.object.put, [bytes(100_000)] * 30)
+        queues = [cluster.object, *(cluster.on(id) for id in (1, 2, 3) if id != cluster.leader)]
+        jobs = await gather(lambda queue: queue.take(300), queues * 10)
+        assert [*map(type, jobs)] == [objects.Job] * 30

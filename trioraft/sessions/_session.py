@@ -285,7 +285,8 @@ class Session:
         self._in_flight.discard(sequence)
         self._reproposed.discard(sequence)
         self._maybe_logged.discard(sequence)
-        if self._waiting.present:
+        # NB: before the session is open, a woken command would miss the failure of `_open`.
+        if self._waiting.present and self.id:
             self._wake_window()
 
     def _give_up(self, sequence: int) -> None:

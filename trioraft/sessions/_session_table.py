@@ -32,7 +32,8 @@ Rules:
 - Memory is bounded separately. Beyond `ANSWER_BYTES_MAX_OF_GROUP` the oldest results are discarded,
   but the table still records that their commands were applied.
 - A response may have no room for a result, and a node drops responses in a burst. So `bytes`
-  results are also *held* until they are acknowledged: in memory only (`_held`).
+  results are also *held* until they are acknowledged, even if their session is evicted meanwhile:
+  in memory only (`_held`).
 """
 
 from __future__ import annotations
@@ -136,6 +137,9 @@ ANSWER_BYTES_MAX_OF_GROUP: Final = 64 << 20
 
 _SHORT_BYTES: Final = 2 << 10
 """A result up to this size is never held, and always in the response of its batch."""
+
+_EVICTED_MAX: Final = 256
+"""How many evicted sessions keep their held results."""
 
 _RECORD_BYTES: Final = 64 << 10
 """A snapshot record ends after this many bytes of results, since it is encoded in one piece."""
@@ -280,6 +284,9 @@ class _Session:
     held: HeldResults = attrs.Factory(HeldResults)
     """Results that their callers may have yet to fetch. They are not in snapshots."""
 
+    def release(self) -> None:
+        BUDGET.release(self.held, *self.held.copy())
+
 
 _NO_SESSIONS: Final = OrderedDict[int, _Session]()
 """Shared by all groups without sessions, to keep idle groups small."""
@@ -290,7 +297,7 @@ class SessionTable:
 
     def __init__(self, declared: tuple[type[Exception], ...]) -> None:
         self._declared = declared
-        self._sessions = _NO_SESSIONS
+        self._sessions = self._evicted = _NO_SESSIONS
         self._count = 0  # cached results in all sessions
         self._bytes = 0  # their total size
         self._unfinished: dict[int, bytes | None] | None = None
@@ -314,6 +321,9 @@ class SessionTable:
         _, session_id, sequence, acknowledged = _CALL.unpack_from(payload)
         session = self._sessions.get(session_id)
         if session is None or session.owner not in (caller, None):
+            gone = self._evicted.get(session_id)
+            if gone and gone.owner in (caller, None) and (held := gone.held.get(sequence)):
+                return held, None
             return None, SessionExpiredError(session_id)
         self._sessions.move_to_end(session_id)
         command = payload[_CALL.size :]
@@ -381,7 +391,7 @@ class SessionTable:
         if kind == _LEVELS:
             self._raise_level(number)
         elif number in self._sessions and self._sessions[number].owner in (caller, None):
-            self._drop(number)
+            self._drop(number).release()
         return None
 
     def _raise_level(self, level: int) -> None:
@@ -417,14 +427,18 @@ class SessionTable:
     def _evict(self, sessions_max: int) -> None:
         """Evict the least recently used sessions until the limits hold."""
         while len(self._sessions) > max(sessions_max, 1) or self._count > ANSWERS_MAX_OF_GROUP:
-            self._drop(next(iter(self._sessions)))
+            session_id = next(iter(self._sessions))
+            if (session := self._drop(session_id)).held:
+                self._evicted = self._evicted or OrderedDict()
+                self._evicted[session_id] = _Session(owner=session.owner, held=session.held)
+                if len(self._evicted) > _EVICTED_MAX:
+                    self._evicted.popitem(last=False)[1].release()
 
-    def _drop(self, session_id: int) -> None:
-        session = self._sessions.pop(session_id, None)
-        if session is not None:
-            self._count -= len(session.answers)
-            BUDGET.release(session.held, *session.held.copy())
-            self._bytes -= sum(map(_size, session.answers.values()))
+    def _drop(self, session_id: int) -> _Session:
+        session = self._sessions.pop(session_id)
+        self._count -= len(session.answers)
+        self._bytes -= sum(map(_size, session.answers.values()))
+        return session
 
     def _discard_results(self) -> None:
         """Discard results down to 3/4 of the byte limit, starting with the oldest results of the
