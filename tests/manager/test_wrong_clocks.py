@@ -11,8 +11,11 @@ import trioraft
 from trioraft.manager import node_report
 from trioraft.manager._clock import NodeClock
 from trioraft.manager._manager_base import parts_of
+from trioraft.manager.service._backup import send_backup
 from trioraft.objects import Map, Queue
 from trioraft.testing import raft_cluster
+from trioraft.testing.cluster._world import wall_clock_skew
+from trioraft.wire import decode_value
 
 DAY = 86_400
 skews = pytest.mark.parametrize("skew", [60, -60])
@@ -175,3 +178,14 @@ async def test_the_leaders_clock_counts_while_a_voter_sends_none(monkeypatch):
         assert (3, None) in sent, "it replaces an unsent heartbeat, which has a clock"
         await trio.sleep(1)
         assert await error_of(cluster) == pytest.approx(60, abs=0.3)
+
+
+@skews
+async def test_a_wrong_clock_does_not_date_a_backup(skew):
+    """A restore takes a later date for its token floor, so the next one would lower the tokens."""
+    async with skewed(Map, skew) as cluster:
+        send, pieces = trio.open_memory_channel(100)
+        as_node = wall_clock_skew.set(skew)
+        await send_backup(parts_of(node(cluster, 3)), send.send, *cluster.group_ids)
+        wall_clock_skew.reset(as_node)
+        assert abs(decode_value(pieces.receive_nowait())["time"] / 1000 - time.time()) < 1

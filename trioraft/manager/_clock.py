@@ -98,6 +98,11 @@ class NodeClock:
         if is_new or abs((offset or 0) - (known or 0)) > 1000 * _JUMP_MIN:
             self._on_jump()
 
+    def cluster_time(self, me: NodeId) -> Millis:
+        """Return the median Unix time of the nodes that were heard; of two medians, the earlier."""
+        median = self.wall.median(me, {me, *self.peers}, near=0)
+        return self.now() + (self.wall.offset if median is None else median)
+
     def trio_time(self, moment: Millis) -> float:
         """Convert `moment` to Trio's clock, assuming that the host is not suspended until then."""
         self.now()

@@ -12,7 +12,6 @@ accepted, and pins their snapshots. `cli._backup._cut` describes that protocol.
 
 from __future__ import annotations
 
-import time
 from functools import partial
 from hashlib import blake2b
 from typing import Any, Final
@@ -81,7 +80,8 @@ async def send_backup(
         head = {
             "cluster": parts.identity.cluster_id,
             "node": parts.node_id,
-            "time": int(time.time() * 1000),
+            # NB: this can become the token floor of a restore, so one fast clock must not set it.
+            "time": parts.clock.cluster_time(parts.node_id),
             "incarnation": group.key.incarnation,
             "class": parts.hosting.class_of(group_id),
             "snapshot": [at.index, at.term],
