@@ -159,7 +159,10 @@ class Scenario:
         async def watch() -> None:
             while True:
                 if part.exists():
-                    moves = await ops.plan()
+                    try:
+                        moves = await ops.plan()
+                    except trioraft.TransportError:  # all nodes may have lost power
+                        moves = []
                     if part.exists():
                         moving.update(each.name for each in moves if each.reason == "in progress")
                 await trio.sleep(0.05)
