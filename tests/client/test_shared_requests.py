@@ -1,13 +1,10 @@
-"""Each call in a client's batch keeps its outcome, its rights and its trace span."""
+"""Each call in a client's batch keeps its outcome and its rights."""
 
 from contextlib import asynccontextmanager
 from functools import partial
 
 import pytest
 import trio
-from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor
-from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 import trioraft
 from tests.certificates import Mint
@@ -202,30 +199,3 @@ async def test_each_call_needs_its_right(tmp_path, monkeypatch, batches, contact
                     assert await outcomes(lambda call: call(), calls * 5) == [write, quota] * 5
                     assert bool(batches) == (write is int)
             assert await own.get("key") == 11
-
-
-async def test_each_call_has_its_span(virtual_time):
-    spans, provider = InMemorySpanExporter(), TracerProvider()
-    provider.add_span_processor(SimpleSpanProcessor(spans))
-    tracer = provider.get_tracer("test")
-
-    def traces(name):
-        return [each.context.trace_id for each in spans.get_finished_spans() if each.name == name]
-
-    async with leased(tracer=tracer) as cluster, connect(cluster) as client:
-        leader = await cluster.leader()
-        member = next(node for node in cluster.running() if node is not leader).group().machine
-
-        async def pin(key):
-            with tracer.start_as_current_span("application"):
-                await member.pin(key)
-
-        await member.pin(0)
-        await (board := client.open(1, Leased)).pin(0)
-        spans.clear()
-        await gather(pin, range(20))
-        assert sorted(traces("trioraft lead session")) == sorted(traces("application"))
-        spans.clear()
-        await gather(board.pin, range(20))
-        await gather(board.get, range(20))
-        assert len(traces("trioraft lead session")) == len(traces("trioraft lead query")) == 20

@@ -311,6 +311,9 @@ BAD_MESSAGES = {
     "forward outcome is unknown": message(17, numbers(3, 4) + b"\x63"),
     "snapshot reply, offset too large": message(18, numbers(3, 9, FAR) + b"\x00" + HASH),
     "snapshot reply, answer is unknown": message(18, REPLY + b"\x04" + HASH),
+    "trace parent, no span": message(21, numbers(2, 77)),
+    "trace parent, half a second span": message(21, numbers(2, 77) + bytes(37)),
+    "trace parent, too many spans": message(21, numbers(2, 77) + bytes(25 * 129)),
     "trace parent, span too short": message(21, numbers(2, 77) + bytes(24)),
     "snapshot reply, sha256 too short": message(18, REPLY + b"\x00" + HASH[1:]),
     "snapshot reply, text too long": message(

@@ -11,7 +11,6 @@ import math
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
-from itertools import count
 from typing import Any, Final
 
 import trio
@@ -34,7 +33,6 @@ from ..replicated import (
     pack_anywhere,
 )
 from ..sessions import (
-    BATCH,
     Batch,
     Batcher,
     QueryWaiter,
@@ -42,6 +40,7 @@ from ..sessions import (
     Token,
     Waiter,
     encode_open,
+    encode_queries,
     may_share,
 )
 from ..wire import RequestKind, decode_value, encode_value
@@ -68,8 +67,7 @@ class RemoteGroup(RoutedGroup):
         super().__init__(pool, target, stub)
         self._ahead = trio.current_time() - time.perf_counter()
         """The initial offset of Trio's clock. If a mock clock jumps ahead, `time` jumps too."""
-        self._queries, self._query_numbers = Batcher(self._send_queries), count(1)
-        self._lease_queries = Batcher(self._send_lease_queries)
+        self._batchers: dict[ReadLevel, Batcher] = {}
         self._lock_probe: LockProbe | None = None
 
     # --- ObjectGroup ------------------------------------------------------------------------------
@@ -91,37 +89,41 @@ class RemoteGroup(RoutedGroup):
 
     async def read(self, query: Any, *, level: ReadLevel = "linearizable") -> Any:
         """See `RaftGroup.read`. ``follower`` and ``stale`` reads are spread over the members, and
-        are monotonic for this client.
+        are monotonic for this client. A `StaleRead` has the highest index that it has seen.
         """
         if level == "linearizable":
             if are_large((), query[1]):
                 payload = await pack_anywhere(lambda args, _: encode_value(args), (*query,), {})
             else:
                 payload = encode_value(query)
-            if self._calls > 1 and (answer := await self._share(self._queries, query[0], payload)):
+            if self._may_share(query) and (answer := await self._share(payload, level)):
                 return answer
             return await self.ask(await self.find(), _QUERY, payload)
-        if level == "lease":
-            is_remote = self._route is not None and not self._route.is_local
-            if self._calls > 1 and self._batch_bytes and is_remote and not are_large((), query[1]):
-                answer = await self._share(self._lease_queries, query[0], encode_value(query))
-                if answer:
-                    return answer
-            route = await self.find()
-            return (await route.connection.call("read", self.id, query, level))[0]
-        if level == "follower":
-            return (await self._read_at_member(query, level))[0]
-        return StaleRead(*await self.retry(partial(self._read_at_member, query, level)))
+        if level == "stale":
+            return StaleRead(await self.retry(partial(self._read_once, query, level)), self._seen)
+        return await self._read_once(query, level)
 
     def query(self, question: list[Any], level: ReadLevel) -> Awaitable[Any]:
         """See `ObjectGroup.query`."""
         return self.retry(partial(self.read, question, level=level))
 
-    async def _read_at_member(self, query: Any, level: ReadLevel) -> tuple[Any, Index]:
+    async def _read_once(self, query: Any, level: ReadLevel) -> Any:
+        """Make one attempt at a read that is not linearizable."""
+        # A local replica needs no request, and shares those that it forwards.
+        is_remote = self._route is not None and not self._route.is_local
+        is_shared = is_remote and self._may_share(query) and not are_large((), query[1])
+        if is_shared and (answer := await self._share(encode_value(query), level)):
+            return answer
+        return await self._call_read(query, level)
+
+    async def _call_read(self, query: Any, level: ReadLevel) -> Any:
+        if level == "lease":
+            route = await self.find()
+            return (await route.connection.call("read", self.id, query, level))[0]
         connection = await self.member()
         value, index = await connection.call("read", self.id, query, level, self._seen)
         self._seen = max(self._seen, index)
-        return value, index
+        return value
 
     async def read_barrier(self) -> Index:
         """Learn the current version and feature level, and return the highest index observed."""
@@ -236,26 +238,24 @@ class RemoteGroup(RoutedGroup):
         self._has_warned = False
         return answer
 
-    async def _share(self, batcher: Batcher, name: str, payload: bytes) -> bytes | None:
+    def _may_share(self, query: Any) -> bool:
+        return self._calls > 1 and self._batch_bytes > 0 and may_share(query[0])
+
+    def _share(self, payload: bytes, level: ReadLevel) -> Awaitable[bytes | None]:
         """Try a query in a batch. None means that it must be sent alone."""
-        if batcher.takes(payload, limit := self._batch_limit()) and may_share(name):
-            answer = await batcher.ask(next(self._query_numbers), payload, limit)
-            if type(answer) is bytes:
-                return answer
-        return None
+        if (batcher := self._batchers.get(level)) is None:
+            batcher = self._batchers[level] = Batcher(partial(self._send_queries, level))
+        return batcher.query(payload, self._batch_limit())
 
-    async def _send_queries(self, calls: Batch, token: Token) -> None:
-        payload = encode_value([BATCH, {"calls": calls}]) if len(calls) > 1 else min(calls.values())
-        route = await self.find()
-        await route.connection.ask(route.key, _QUERY, payload, token)
-
-    async def _send_lease_queries(self, calls: Batch, token: Token) -> None:
-        query = [BATCH, {"calls": calls}] if len(calls) > 1 else decode_value(min(calls.values()))
-        route = await self.find()
+    async def _send_queries(self, level: ReadLevel, calls: Batch, token: Token) -> None:
+        payload, route = encode_queries(calls), await self.find()
+        if level == "linearizable":
+            await route.connection.ask(route.key, _QUERY, payload, token)
+            return
 
         async def read() -> None:
             try:
-                token.succeed((await route.connection.call("read", self.id, query, "lease"))[0])
+                token.succeed(await self._call_read(decode_value(payload), level))
             except RaftError as error:
                 token.fail(error)
             except BaseException:

@@ -16,7 +16,7 @@ from .._errors import (
 )
 from .._types import GroupId, Index, NodeId
 from ..core import GroupConfig
-from ..sessions import BATCH_BYTES_MAX, LoopGuard, Session, encode_open
+from ..sessions import LoopGuard, Session, encode_open
 from ._context import pause
 from ._driver import Driver
 from ._parking import ROUND_SECONDS, Attempt, Parking
@@ -179,20 +179,9 @@ class LocalGroup:
         )
 
     def _own_batch_bytes(self) -> int:
-        """Like `batch_bytes`, but a leader does not collect calls that it would split again."""
+        """Like `Requests.batch_bytes`, but a leader does not collect calls that it would split."""
         is_split_here = self._driver.is_leader and not self._machine._trioraft.is_strict
-        return 0 if is_split_here else self.batch_bytes()
-
-    def batch_bytes(self) -> int:
-        """Return the size limit of the batches that this node takes, or 0 if it takes none."""
-        driver: Any = self._driver
-        # A span belongs to a request, so a traced call needs its own.
-        if driver.host.tracing is not None or not driver.machine._trioraft.may_batch:
-            return 0
-        # Slow commands would wait for each other. In one entry, they would also look like a stall.
-        if driver.machine.blocking:
-            return 0
-        return min(BATCH_BYTES_MAX, self._driver.config.entry_bytes_max)
+        return 0 if is_split_here else self._driver.requests.batch_bytes()
 
     async def code_versions(self) -> dict[NodeId, int | None]:
         """Return the newest class version that each member's code supports, or None if unknown."""

@@ -45,13 +45,18 @@ from ..core import (
     TransferLeadership,
 )
 from ..sessions import (
+    BATCH_BYTES_MAX,
+    Batch,
+    Batcher,
     QueryWaiter,
     Question,
     Token,
     Waiter,
     check_entry,
+    encode_queries,
     has_owner,
     is_batch,
+    may_share,
     split_batch,
     when_left,
     without_owner,
@@ -104,13 +109,30 @@ class Requests:
         self._machine: Final[Any] = shared.machine
         self._has_leases: Final = shared.config.lease_reads
         self.levels: Final = Levels(shared) if shared.machine._trioraft_has_levels else None
+        self._forwarded_reads = 0
+        self._batchers: dict[RequestKind, Batcher] | None = None  # lazy, to keep idle groups small
 
-    async def ask(self, kind: RequestKind, payload: bytes, begun: float | None = None) -> Any:
+    def batch_bytes(self) -> int:
+        """Return the size limit of the batches that this node takes, or 0 if it takes none."""
+        machine = self._machine
+        # Slow commands would wait for each other. In one entry, they would also look like a stall.
+        if self.levels is None or machine.blocking or not machine._trioraft.may_batch:
+            return 0
+        return min(BATCH_BYTES_MAX, self._core.config.entry_bytes_max)
+
+    async def ask(
+        self,
+        kind: RequestKind,
+        payload: bytes,
+        begun: float | None = None,
+        batcher: Batcher | None = None,
+    ) -> Any:
         """Submit a local request to the leader and return its result.
 
         Args:
             begun: when the caller started waiting, if earlier than now. inf exempts the request
                 from `forward_timeout`.
+            batcher: lets a read share its request with others.
 
         Raises:
             NotLeaderError: no leader appeared within the duration of an election.
@@ -127,8 +149,13 @@ class Requests:
                 continue
             asked = leadership.present
             waiter = QueryWaiter(begun) if kind is _QUERY else Waiter(begun)
-            self.hand_over(kind, payload, waiter)
             try:
+                if batcher is not None:
+                    if (answer := await batcher.query(payload, self.batch_bytes())) is not None:
+                        return answer
+                    batcher = None
+                    continue
+                self.hand_over(kind, payload, waiter)
                 return await waiter.wait()
             except trio.Cancelled:
                 if isinstance(waiter, QueryWaiter) and waiter.on_leave is not None:
@@ -236,10 +263,13 @@ class Requests:
             else:
                 check_entry(payload)
             if levels is not None and is_batch(payload) and not self._machine._trioraft.is_strict:
-                for entry, part in split_batch(payload, token):
+                for entry, part in self._split(payload, token):
                     self._propose(kind, entry, part)
                 return
         self._propose(kind, payload, token)
+
+    def _split(self, payload: bytes, token: Token) -> list[tuple[bytes, Token]]:
+        return split_batch(payload, token)
 
     def _propose(self, kind: RequestKind, payload: bytes, token: Token) -> None:
         host = self._host
@@ -333,9 +363,8 @@ class Requests:
                 return await self._read_at_leader(query)
             case "follower":
                 begun = trio.current_time()
-                value, _ = await self.read_here(
-                    await self.ask(RequestKind.READ_INDEX, b"", begun), query, begun
-                )
+                index = await self._forward_read(_READ_INDEX, b"", begun)
+                value, _ = await self.read_here(index, query, begun)
                 return value
             case "stale":
                 await trio.lowlevel.checkpoint()
@@ -393,7 +422,10 @@ class Requests:
             encode = partial(encode_value, query)
             payload = await in_thread(encode) if is_large([query]) else encode()
             try:
-                return await self.ask(RequestKind.QUERY, payload, begun)
+                match query:
+                    case [str(name), dict()] if may_share(name):
+                        return await self._forward_read(_QUERY, payload, begun)
+                return await self.ask(_QUERY, payload, begun)
             except OutcomeUnknownError:
                 is_late = trio.current_time() >= begun + self._host.forward_timeout
                 if not (is_late and self._applier.is_patient):
@@ -405,6 +437,28 @@ class Requests:
             await self.ask(RequestKind.READ_INDEX, b"", begun), query, begun
         )
         return value
+
+    async def _forward_read(self, kind: RequestKind, payload: bytes, begun: float) -> Any:
+        """Like `ask`, but the concurrent reads of a follower share a request.
+
+        NB: a read joins only a request that has not been sent yet. The read index of an earlier one
+        may lack a write that was acknowledged before this read began.
+        """
+        batcher = None
+        if self._forwarded_reads and self._leadership.leader != self._host.node_id:
+            self._batchers = self._batchers or {
+                each: Batcher(partial(self._send_reads, each)) for each in (_QUERY, _READ_INDEX)
+            }
+            batcher = self._batchers[kind]
+        self._forwarded_reads += 1
+        try:
+            return await self.ask(kind, payload, begun, batcher)
+        finally:
+            self._forwarded_reads -= 1
+
+    async def _send_reads(self, kind: RequestKind, calls: Batch, token: Token) -> None:
+        token.begun = self._host.current_time()
+        self.hand_over(kind, encode_queries(calls) if kind is _QUERY else b"", token)
 
     async def _read_by_lease(self, query: Any) -> Any:
         if not self._has_leases:

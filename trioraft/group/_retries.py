@@ -20,7 +20,7 @@ from .._errors import (
 )
 from .._types import NEVER, Millis
 from ..observe import CallsDelayed
-from ..sessions import Token, Waiter
+from ..sessions import Token, Waiter, contexts_of
 from ..wire import RequestKind
 from ._context import Shared, pause
 from ._leadership import LeaderChange, Leadership
@@ -65,10 +65,11 @@ class _Read:
 class _Sent:
     """The `Token` of a request for which no single task waits."""
 
-    __slots__ = ("_retries", "_token", "begun")
+    __slots__ = ("_retries", "_token", "begun", "contexts")
 
     def __init__(self, retries: Retries, token: Token) -> None:
         self._retries, self._token, self.begun = retries, token, token.begun
+        self.contexts = contexts_of(token)
 
     def succeed(self, result: Any) -> None:
         self._retries._in_flight.pop(self, None)

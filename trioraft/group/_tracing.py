@@ -1,42 +1,52 @@
 """OpenTelemetry spans for a group's requests.
 
-Each attempt of a request has two spans. The parent is on the caller's node and lasts from
+Each attempt of a call has two spans. The parent is on the caller's node and lasts from
 submission to the result. The child is on the leader, has events for when the entry was appended and
 committed, and ends when it is applied. Between nodes, the context is sent ahead of the request as a
-`TraceParent`.
+`TraceParent`. A request that carries a batch has these spans for each of its calls, in their order.
 
 This module needs only `opentelemetry-api`, and is imported only if `open_manager` gets a tracer.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from typing import Any, Final
+import struct
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from typing import Any, Final, cast
 
-from opentelemetry import context, trace
+from opentelemetry import trace
 from opentelemetry.trace import NonRecordingSpan, Span, SpanContext, Status, StatusCode, TraceFlags
 
 from .._errors import explain
 from .._types import EntryId, GroupId, Index, NodeId
 from ..core import Entry
-from ..sessions import Token, when_left
+from ..sessions import (
+    BATCH_LEVEL,
+    Token,
+    command_of,
+    contexts_of,
+    decode_batch,
+    decode_queries,
+    is_batch,
+    when_left,
+)
 from ..wire import RequestKind
 from ._context import Shared
 from ._leadership import Leadership, RequestTimeouts
 from ._requests import Requests
 
-_TRACE_BYTES: Final = 16
-_SPAN_BYTES: Final = 8
+_PARENT: Final = struct.Struct(">16sQB")
+"""A trace id, a span id and flags."""
 
 
 class TracedToken:
-    """Wraps a token and ends a span when the result arrives."""
+    """Wraps a token and ends the spans of its calls when the result arrives."""
 
-    __slots__ = ("_token", "begun", "span")
+    __slots__ = ("_token", "begun", "spans")
 
-    def __init__(self, token: Token, span: Span) -> None:
-        self._token, self.begun, self.span = token, token.begun, span
+    def __init__(self, token: Token, *spans: Span) -> None:
+        self._token, self.begun, self.spans = token, token.begun, spans
 
     @property
     def on_leave(self) -> Callable[[], None] | None:
@@ -47,13 +57,20 @@ class TracedToken:
         when_left(self._token, callback)
 
     def succeed(self, result: Any) -> None:
-        self.span.end()
+        self.end()
         self._token.succeed(result)
 
     def fail(self, error: Exception) -> None:
-        self.span.set_status(Status(StatusCode.ERROR, explain(error)))
-        self.span.end()
+        self.end(error)
         self._token.fail(error)
+
+    def end(self, error: Exception | None = None) -> None:
+        """End the spans. Later events, such as a commit after a timeout, are not recorded."""
+        spans, self.spans = self.spans, ()
+        for span in spans:
+            if error is not None:
+                span.set_status(Status(StatusCode.ERROR, explain(error)))
+            span.end()
 
 
 class Tracing:
@@ -62,10 +79,11 @@ class Tracing:
     def __init__(self, tracer: trace.Tracer, node_id: NodeId) -> None:
         self._tracer, self._node_id = tracer, node_id
 
-    def begin(self, name: str, group_id: GroupId) -> Span:
-        """Start a child of the current span."""
+    def begin(self, name: str, group_id: GroupId, parent: Span | None = None) -> Span:
+        """Start a child of `parent`, or else of the current span."""
         attributes = {"trioraft.group": group_id, "trioraft.node": self._node_id}
-        return self._tracer.start_span(f"trioraft {name}", attributes=attributes)
+        context = None if parent is None else trace.set_span_in_context(parent)
+        return self._tracer.start_span(f"trioraft {name}", context, attributes=attributes)
 
     def requests(
         self, shared: Shared, leadership: Leadership, patience: RequestTimeouts
@@ -79,38 +97,30 @@ class Tracing:
         """Create the `Stages` of one replica."""
         return Stages(accepted, apply)
 
-    def parent(self) -> bytes:
-        """Return the wire encoding of the current span, or b"" if it is not sampled."""
-        present = trace.get_current_span().get_span_context()
-        if not (present.is_valid and present.trace_flags.sampled):
+    def parents(self, token: Token) -> bytes:
+        """Return the wire encoding of a request's spans, or b"" if it has none. Those that are
+        not sampled count too, or the leader would start new traces for them.
+        """
+        spans = token.spans if type(token) is TracedToken else ()
+        contexts = [span.get_span_context() for span in spans]
+        if not any(each.is_valid for each in contexts):
             return b""
-        return (
-            present.trace_id.to_bytes(_TRACE_BYTES)
-            + present.span_id.to_bytes(_SPAN_BYTES)
-            + bytes((present.trace_flags,))
+        return b"".join(
+            _PARENT.pack(each.trace_id.to_bytes(16), each.span_id, each.trace_flags)
+            for each in contexts
         )
 
-    @contextmanager
-    def continued(self, parent: bytes) -> Iterator[None]:
-        """Make a remote span the current one for the duration of the block."""
-        if len(parent) != _TRACE_BYTES + _SPAN_BYTES + 1:
-            yield
-            return
-        span = SpanContext(
-            int.from_bytes(parent[:_TRACE_BYTES]),
-            int.from_bytes(parent[_TRACE_BYTES:-1]),
-            is_remote=True,
-            trace_flags=TraceFlags(parent[-1]),
+    def continued(self, token: Token, parents: bytes) -> Token:
+        """Attach the spans of another node, from `parents`, to the token of its request."""
+        contexts = (
+            SpanContext(int.from_bytes(trace_id), span_id, True, TraceFlags(flags))
+            for trace_id, span_id, flags in _PARENT.iter_unpack(parents)
         )
-        before = context.attach(trace.set_span_in_context(NonRecordingSpan(span)))
-        try:
-            yield
-        finally:
-            context.detach(before)
+        return TracedToken(token, *map(NonRecordingSpan, contexts))
 
 
 class TracedRequests(Requests):
-    """`Requests` that creates a span for each request."""
+    """`Requests` that creates a span for each call."""
 
     def __init__(
         self, shared: Shared, leadership: Leadership, patience: RequestTimeouts, tracing: Tracing
@@ -121,49 +131,74 @@ class TracedRequests(Requests):
     def hand_over(
         self, kind: RequestKind, payload: bytes, token: Token, *, forwarded: bool = False
     ) -> None:
-        if forwarded:
-            super().hand_over(kind, payload, token, forwarded=True)
-            return
-        span = self._tracing.begin(kind.name.lower(), self._group_id)
-        with trace.use_span(span):
-            super().hand_over(kind, payload, TracedToken(token, span))
+        if not forwarded:
+            begin = partial(self._tracing.begin, kind.name.lower(), self._group_id)
+            contexts = contexts_of(token)
+            # The payload decides, because the client service drops invalid calls from it.
+            numbers = self._numbers_in(kind, payload) or contexts or [0]
+            spans = (contexts[each].run(begin) if contexts else begin() for each in numbers)
+            token = TracedToken(token, *spans)
+        super().hand_over(kind, payload, token, forwarded=forwarded)
 
     def _put(self, kind: RequestKind, payload: bytes, token: Token) -> None:
-        span = self._tracing.begin(f"lead {kind.name.lower()}", self._group_id)
+        begin = partial(self._tracing.begin, f"lead {kind.name.lower()}", self._group_id)
+        if type(token) is TracedToken:
+            traced = TracedToken(token, *map(begin, token.spans))
+        else:  # from a node without a tracer
+            traced = TracedToken(token, *(begin() for _ in self._numbers_in(kind, payload) or [0]))
         try:
-            super()._put(kind, payload, TracedToken(token, span))
-        except Exception:
-            span.end()
+            super()._put(kind, payload, traced)
+        except Exception as error:
+            traced.end(error)
             raise
+
+    def _split(self, payload: bytes, token: Token) -> list[tuple[bytes, Token]]:
+        """Move each span to its own entry."""
+        traced = cast(TracedToken, token)
+        parts = super()._split(payload, traced)
+        if len(parts) != len(traced.spans):
+            return parts
+        spans, traced.spans = traced.spans, ()
+        return [
+            (entry, TracedToken(part, span))
+            for (entry, part), span in zip(parts, spans, strict=True)
+        ]
+
+    def _numbers_in(self, kind: RequestKind, payload: bytes) -> Collection[int] | None:
+        """Return the numbers of a batch's calls, or None for any other request."""
+        # NB: below this level, the leader may be a node that rejects several trace parents.
+        if self._applier.level < BATCH_LEVEL:
+            return None
+        if kind is RequestKind.SESSION and payload and is_batch(payload):
+            return decode_batch(command_of(payload) or b"")
+        return decode_queries(payload) if kind is RequestKind.QUERY else None
 
 
 class Stages:
-    """Adds an event to a request's span when its entry is appended and when it is committed."""
+    """Adds an event to a call's span when its entry is appended and when it is committed."""
 
-    __slots__ = ("_accepted", "_apply", "_spans")
+    __slots__ = ("_accepted", "_apply", "_tokens")
 
     def __init__(
         self, accepted: Callable[[Any, EntryId], None], apply: Callable[[Sequence[Entry]], None]
     ) -> None:
         self._accepted, self._apply = accepted, apply
-        # By index. If another leader overwrites an entry, its span stays until that index commits.
-        self._spans: dict[Index, Span] = {}
+        # By index. If another leader overwrites an entry, its token stays until that index commits.
+        self._tokens: dict[Index, TracedToken] = {}
 
     def accepted(self, token: Any, at: EntryId) -> None:
         """As `Ports.accepted`."""
         if type(token) is TracedToken:
-            token.span.add_event(
-                "in the log", {"trioraft.index": at.index, "trioraft.term": at.term}
-            )
-            self._spans[at.index] = token.span
+            for span in token.spans:
+                span.add_event("in the log", {"trioraft.index": at.index, "trioraft.term": at.term})
+            self._tokens[at.index] = token
         self._accepted(token, at)
 
     def apply(self, entries: Sequence[Entry]) -> None:
         """As `Ports.apply`."""
-        if self._spans:
+        if self._tokens:
             for entry in entries:
-                span = self._spans.pop(entry.index, None)
-                # The span has already ended if the request timed out.
-                if span is not None and span.is_recording():
-                    span.add_event("committed")
+                if (token := self._tokens.pop(entry.index, None)) is not None:
+                    for span in token.spans:
+                        span.add_event("committed")
         self._apply(entries)

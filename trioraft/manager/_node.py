@@ -195,8 +195,8 @@ class Node:
         )
         if request is not None:
             self.counters.forwards += 1
-            if self.tracing is not None and (span := self.tracing.parent()):
-                parent = TraceParent(request.incarnation, request.number, span)
+            if self.tracing is not None and (spans := self.tracing.parents(token)):
+                parent = TraceParent(request.incarnation, request.number, spans)
                 self._transport.send_append_entries(peer, (Envelope(key, parent),))
             self._transport.send_append_entries(peer, (Envelope(key, request),))
             if kind is RequestKind.QUERY and self._groups[key.group_id].machine.blocking:

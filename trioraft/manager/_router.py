@@ -15,7 +15,6 @@ from collections.abc import (
     Callable,
     Sequence,
 )
-from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from time import perf_counter
 from typing import Final
@@ -28,7 +27,7 @@ from .._errors import (
     GroupNotFoundError,
     WireError,
 )
-from .._types import GroupKey, Millis, NodeId
+from .._types import GroupId, GroupKey, Millis, NodeId
 from ..core import (
     DELIVERY,
     PreVote,
@@ -40,6 +39,7 @@ from ..core import (
 from ..group import READS, Driver, GroupScheduler
 from ..observe import PeerRefused, ReplicaMismatch
 from ..replicated import Replicated, newest_version
+from ..sessions import Token
 from ..transport import UNDECIDED, Identity
 from ..wire import (
     ClassVersion,
@@ -143,7 +143,8 @@ class Router:
         self._forward_timeout: Final = given.config.forward_timeout
         self._tracing = given.tracing
         self._load, self._census = load, census
-        self._parents: dict[NodeId, TraceParent] = {}  # for each peer's next request
+        # For the next request. By group too, because groups share a connection round-robin.
+        self._parents: dict[tuple[NodeId, GroupId], TraceParent] = {}
 
     # Connections.
 
@@ -312,8 +313,8 @@ class Router:
         elif isinstance(message, Forward):
             self._submit_forward(peer, key, self._find(key), message)
         elif isinstance(message, TraceParent):
-            if self._tracing is not None:
-                self._parents[peer] = message
+            if self._tracing is not None and self._find(key) is not None:
+                self._parents[peer, key.group_id] = message
         elif (group := self._find(key)) is None:
             self._miss(peer, key)
         elif isinstance(message, SnapshotReply):
@@ -430,6 +431,7 @@ class Router:
         """Submit a forwarded request to its group. The first copy always gets a response, possibly
         an error. Duplicates are counted and dropped.
         """
+        parent = self._parents.pop((peer, key.group_id), None) if self._parents else None
         seen = self._seen.get(peer)
         if seen is None or seen.incarnation < request.incarnation:
             seen = self._seen[peer] = SeenRequests(request.incarnation)
@@ -467,16 +469,15 @@ class Router:
                 and not self._forwards.serve_query(peer, request, token)
             ):
                 return
-            with self._continued(peer, request):
-                group.submit(request.kind, request.payload, token, forwarded=True)
+            traced = self._continued(token, request, parent)
+            group.submit(request.kind, request.payload, traced, forwarded=True)
 
-    def _continued(self, peer: NodeId, request: Forward) -> AbstractContextManager[None]:
-        """Continue the request's trace, if the peer sent its parent span."""
-        parent = self._parents.pop(peer, None) if self._parents else None
+    def _continued(self, token: Token, request: Forward, parent: TraceParent | None) -> Token:
+        """Continue the request's traces, if the peer sent its parent spans."""
         if (
             self._tracing is None
             or parent is None
             or (parent.incarnation, parent.number) != (request.incarnation, request.number)
         ):
-            return nullcontext()
-        return self._tracing.continued(parent.span)
+            return token
+        return self._tracing.continued(token, parent.span)

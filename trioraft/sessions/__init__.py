@@ -19,8 +19,11 @@ from ._batcher import (
     BATCH_RESULT_BYTES as BATCH_RESULT_BYTES,
     Batch as Batch,
     Batcher as Batcher,
+    contexts_of as contexts_of,
     decode_batch as decode_batch,
+    decode_queries as decode_queries,
     encode_batch as encode_batch,
+    encode_queries as encode_queries,
     is_valid_batch as is_valid_batch,
     may_share as may_share,
 )

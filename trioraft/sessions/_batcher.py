@@ -10,8 +10,9 @@ There is no task. The first caller of a pass yields once, and then sends what ha
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from contextvars import Context, copy_context
 from typing import Any, Final, TypeAlias
 
 import trio
@@ -39,6 +40,8 @@ BATCH_LEVEL: Final = 5
 
 BATCH: Final = "trioraft/batch"
 """The name of a batch, as a command and as a query."""
+
+_ENCODED_NAME: Final = encode_value(BATCH)
 
 # NB: entries depend on this value, so changing it requires a new feature level.
 BATCH_CALLS_MAX: Final = 128
@@ -103,6 +106,21 @@ def decode_batch(command: bytes) -> Batch | None:
     return None
 
 
+def encode_queries(calls: Batch) -> bytes:
+    """Encode queries, and a single one as it would be alone."""
+    return encode_value([BATCH, {"calls": calls}]) if len(calls) > 1 else min(calls.values())
+
+
+def decode_queries(payload: bytes) -> Batch | None:
+    """Reverse `encode_queries`. Return None for a single query, and for any other bytes."""
+    if len(payload) <= BATCH_BYTES_MAX and payload.startswith(_ENCODED_NAME, 1):
+        with suppress(WireError):
+            match decode_value(payload):
+                case [_, {"calls": dict(calls)}] if is_valid_batch(calls):
+                    return calls
+    return None
+
+
 def is_valid_batch(calls: object) -> bool:
     return (
         type(calls) is dict
@@ -113,22 +131,33 @@ def is_valid_batch(calls: object) -> bool:
     )
 
 
+def contexts_of(token: Token) -> Mapping[int, Context]:
+    """Return the context variables of a batch's local callers, by number. They hold the parent of
+    each call's trace span, which the task that sends the batch does not have.
+    """
+    return getattr(token, "contexts", {})
+
+
 class _Callers:
     """The `Token` of a batch, which hands each caller its part of the response."""
 
-    __slots__ = ("begun", "calls", "limit", "size", "waiters")
+    __slots__ = ("begun", "calls", "contexts", "limit", "size", "waiters")
 
     def __init__(self, limit: int) -> None:
         self.begun, self.size, self.limit = math.inf, _HEAD_BYTES, limit
         self.calls: Batch = {}
+        self.contexts: dict[int, Context] = {}
         self.waiters: list[Waiter] = []
 
     def succeed(self, result: Any) -> None:
+        """A result that is not a map, such as a read index, goes to all callers."""
         for number, waiter in zip(self.calls, self.waiters, strict=True):
-            waiter.succeed(result.get(number, NOT_RUN) if type(result) is dict else None)
+            waiter.succeed(result.get(number, NOT_RUN) if type(result) is dict else result)
 
     def fail(self, error: Exception) -> None:
-        if isinstance(error, _OF_ALL):
+        if len(self.waiters) == 1:
+            self.waiters[0].fail(error)
+        elif isinstance(error, _OF_ALL):
             for waiter in self.waiters:
                 waiter.fail(_copy(error))
         else:
@@ -144,9 +173,9 @@ def _copy(error: Exception) -> Exception:
 
 
 class Batcher:
-    """Collects the commands of one session, or the queries of one proxy."""
+    """Collects the commands of one session, or the queries of one proxy or replica."""
 
-    __slots__ = ("_send", "pending")
+    __slots__ = ("_queries", "_send", "pending")
 
     def __init__(self, send: Callable[[Batch, Token], Awaitable[None]]) -> None:
         """
@@ -154,7 +183,7 @@ class Batcher:
             send: hands calls over, and a single one as an ordinary request. It waits only for a
                 connection with room. If it raises, it has sent nothing.
         """
-        self._send = send
+        self._send, self._queries = send, 0
         self.pending: _Callers | None = None
         """What has been collected. To follow it with a call alone, `ask` with a limit of 0."""
 
@@ -178,7 +207,7 @@ class Batcher:
         ):
             batch = self.pending = _Callers(limit)
         # NB: take a place before any wait, or later calls would overtake this one.
-        batch.calls[number] = call
+        batch.calls[number], batch.contexts[number] = call, copy_context()
         batch.waiters.append(waiter)
         batch.size += size
         if batch is not before:
@@ -196,13 +225,20 @@ class Batcher:
                 await self._hand_over(batch)
         return await waiter.wait()
 
+    async def query(self, payload: bytes, limit: int) -> Any:
+        """Like `ask`, for a read. None means that it must be sent alone."""
+        if not self.takes(payload, limit):
+            return None
+        self._queries += 1
+        answer = await self.ask(self._queries, payload, limit)
+        return None if answer is NOT_RUN else answer
+
     async def _hand_over(self, batch: _Callers) -> None:
         """Send a batch. Usually, this is not a checkpoint."""
-        token: Token = batch if len(batch.waiters) > 1 else batch.waiters[0]
         try:
-            await self._send(batch.calls, token)
+            await self._send(batch.calls, batch)
         except Exception as error:  # noqa: BLE001  # passed to the callers
-            token.fail(error)
+            batch.fail(error)
         except BaseException:
             batch.succeed({})
             raise

@@ -180,7 +180,9 @@ class TraceParent:
     number: int
     """As in the `Forward`."""
     span: bytes
-    """A 16-byte trace id, an 8-byte span id and a flags byte, as in W3C Trace Context."""
+    """A 16-byte trace id, an 8-byte span id and a flags byte, as in W3C Trace Context. They
+    repeat for each call of a batch.
+    """
 
 
 @attrs.define
@@ -377,6 +379,8 @@ class Envelope(NamedTuple):
 
 SHA256_BYTES: Final = 32
 SPAN_BYTES: Final = 25
+_SPANS_MAX: Final = 128
+"""One for each call of the largest batch."""
 SNAPSHOT_TEXT_BYTES_MAX: Final = 512
 """The maximum text of a `SnapshotReply`, in UTF-8 bytes. The sender truncates longer ones."""
 
@@ -410,8 +414,9 @@ def _decode_bytes(body: bytes, start: int, end: int, group: GroupKey, bytes_max:
 
 
 def _decode_span(body: bytes, start: int, end: int, group: GroupKey, bytes_max: int) -> bytes:
-    if end - start != SPAN_BYTES:
-        raise WireError(f"a span of {end - start} bytes; it has {SPAN_BYTES}")
+    count, rest = divmod(end - start, SPAN_BYTES)
+    if rest or not 1 <= count <= _SPANS_MAX:
+        raise WireError(f"{end - start} bytes are not 1 to {_SPANS_MAX} spans of {SPAN_BYTES}")
     return body[start:end]
 
 

@@ -14,6 +14,7 @@ import sys
 from typing import Any
 
 import trio
+from opentelemetry.sdk.trace import TracerProvider
 from orders import retry
 
 import trioraft as tr
@@ -91,6 +92,7 @@ async def main(node_id: int, directory: str, addresses: dict[int, str]) -> None:
         transport=tr.TcpTransport(),
         server=tr.RpcServerConfig(bind_addr=addresses[node_id]),
         addresses=addresses,
+        tracer=TracerProvider().get_tracer("crowd"),  # an old node rejects the parents of a batch
     ) as manager:
         if node_id == RELAY:
             await serve(Counter())

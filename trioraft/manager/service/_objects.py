@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import trio
 
 from ..._errors import ConfigError, OutcomeUnknownError
 from ..._types import GroupId
-from ...group import LocalGroup, RaftGroup, driver_of
+from ...group import driver_of
 from ...replicated import Replicated, calls_of, covers, fields_in_code, library_method
 from ...wire import store_digest
 from .._parts import NodeParts
@@ -16,11 +16,6 @@ from ._arguments import object_of, replica_of
 
 _QUOTA_SECONDS: Final = 600.0
 """The timeout of a quota call. The first one measures the whole state."""
-
-
-def batch_bytes(group: RaftGroup) -> int:
-    """Return the size limit of the batches that this node takes for a group, or 0 for none."""
-    return cast(LocalGroup, calls_of(object_of(group)).group).batch_bytes()
 
 
 def describe_object(parts: NodeParts, group_id: GroupId) -> dict[str, Any]:
@@ -44,7 +39,7 @@ def describe_object(parts: NodeParts, group_id: GroupId) -> dict[str, Any]:
         "trouble": None if group.leader is not None else group.explain(),
         "members": {node_id: addresses.get(node_id, "") for node_id in driver_of(group).members()},
         "entry_bytes_max": group.config.entry_bytes_max,
-        "batch_bytes": batch_bytes(group),
+        "batch_bytes": driver_of(group).requests.batch_bytes(),
         "has_barrier": True,
         "lock": lock
         and {"key": lock.key, "coordinator": lock.coordinator, "awaited": lock.awaited},

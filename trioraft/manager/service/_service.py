@@ -58,7 +58,6 @@ from ._arguments import check_running, object_of, recreated_error, replica_of
 from ._converter import RequestConverter
 from ._long_checks import LongChecks, WalkFunction
 from ._methods import METHODS, Method
-from ._objects import batch_bytes
 
 _REPORTS: Final = frozenset(
     {
@@ -346,7 +345,7 @@ class NodeService:
         """Check and convert the calls of a batch, and return it without those that fail. The
         client repeats these alone, and all if this raises, so each gets its own error.
         """
-        machine, limit = object_of(group), batch_bytes(group)
+        machine, limit = object_of(group), driver_of(group).requests.batch_bytes()
         if len(command) > limit:
             raise VersionError(f"group {group.id} takes no such batch: send its calls one by one")
         if (given := decode_batch(command)) is None:

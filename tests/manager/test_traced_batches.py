@@ -1,0 +1,150 @@
+"""Each call of a batch has the spans that it would have alone, in the trace of its own caller."""
+
+from contextlib import asynccontextmanager
+from functools import partial
+
+import pytest
+import trio
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.sdk.trace.sampling import ALWAYS_OFF
+
+from tests.client.kit import connect
+from tests.replicated.test_batches import Board, gather
+from tests.replicated.test_shared_reads import LEASES, Pot
+from trioraft.objects import Queue
+from trioraft.replicated import _batches
+
+from .cluster import running_cluster
+
+CALLS = 140
+"""More than fit into one batch."""
+
+
+class Traces:
+    def __init__(self):
+        self.exporter, provider = InMemorySpanExporter(), TracerProvider()
+        provider.add_span_processor(SimpleSpanProcessor(self.exporter))
+        self.tracer = provider.get_tracer("test")
+
+    @asynccontextmanager
+    async def cluster(self, kind, **options):
+        options |= {"machine": kind, "group_config": LEASES, "tracer": self.tracer}
+        with trio.fail_after(120):
+            async with running_cluster(**options) as cluster:
+                leader = await cluster.leader()
+                await trio.sleep(2)  # for the feature level
+                yield cluster, leader, cluster.nodes[leader.node_id % 3 + 1]
+
+    async def gather(self, function, values):
+        """Make concurrent calls, each in its own trace. Return each one's result and span."""
+
+        async def call(value):
+            with self.tracer.start_as_current_span("application") as span:
+                return await function(value), span
+
+        self.exporter.clear()
+        return await gather(call, values)
+
+    def named(self, name):
+        return [each for each in self.exporter.get_finished_spans() if each.name == name]
+
+    def on_leader(self, span, kind):
+        """Return the only grandchild of an application's span."""
+        for name in f"trioraft {kind}", f"trioraft lead {kind}":
+            parent = span.context.span_id
+            (span,) = (x for x in self.named(name) if x.parent and x.parent.span_id == parent)
+        return span
+
+
+@pytest.fixture
+def traces(virtual_time, monkeypatch, caplog):
+    monkeypatch.setattr(_batches, "_QUERY_SECONDS", 60)
+    yield Traces()
+    assert not [each for each in caplog.get_records("call") if "opentelemetry" in each.name]
+
+
+def index_in(span):
+    assert [event.name for event in span.events] == ["in the log", "committed"]
+    return span.events[0].attributes["trioraft.index"]
+
+
+@pytest.mark.parametrize("where", ["leader", "follower", "proxy"])
+async def test_calls_that_share_an_entry(traces, where):
+    async with traces.cluster(Board) as (_, leader, follower):
+        board = (leader if where == "leader" else follower).group().machine
+        await board.pin(0)
+        if where == "proxy":  # as for a named group
+            await (board := follower.up._caller.open(1, Board)).pin(0)
+        calls = await traces.gather(board.pin, range(CALLS))
+        assert len({index_in(traces.on_leader(span, "session")) for _, span in calls}) == 3
+
+
+async def test_a_split_call_reports_its_own_entry(traces):
+    async with traces.cluster(Queue) as (_, _, follower):
+        await (queue := follower.group().machine).put(0)
+        await trio.sleep(1)
+        before = follower.up.counters.forwards
+        for job, span in await traces.gather(queue.put, range(CALLS)):
+            assert job == f"#{index_in(traces.on_leader(span, 'session'))}"
+        assert follower.up.counters.forwards - before == 3
+
+
+async def test_a_large_call_keeps_its_trace_when_a_neighbour_sends_it(traces):
+    async with traces.cluster(Board) as (_, _, follower):
+        await (board := follower.group().machine).pin(0)
+        for _, span in await traces.gather(partial(board.pin, 1), [b"", bytes(20_000)] * 5):
+            assert index_in(traces.on_leader(span, "session"))
+
+
+@pytest.mark.parametrize(
+    ("level", "kind"), [("linearizable", "query"), ("lease", "query"), ("follower", "read_index")]
+)
+async def test_queries_that_share_a_request(traces, level, kind):
+    async with traces.cluster(Pot) as (_, leader, follower):
+        await (pot := follower.group().machine).add()
+        before = follower.up.counters.forwards
+        for _, span in await traces.gather(getattr(pot, level), [1] * CALLS):
+            assert traces.on_leader(span, kind).attributes["trioraft.node"] == leader.node_id
+        assert follower.up.counters.forwards - before == 3
+
+
+async def test_each_call_of_a_client_starts_a_trace(traces):
+    async with traces.cluster(Board) as (cluster, leader, _), connect(cluster) as client:
+        await leader.group().machine.pin(0)
+        await (board := client.open(1, Board)).pin(0)
+        traces.exporter.clear()
+        await gather(board.pin, range(20))
+        await gather(board.get, range(20))
+        for kind in "session", "query":
+            spans = traces.named(f"trioraft lead {kind}")
+            assert len(spans) == len({span.context.trace_id for span in spans}) == 20
+        assert len({*map(index_in, traces.named("trioraft lead session"))}) == 2
+
+
+async def test_a_call_that_is_not_sampled_has_no_spans(traces):
+    tracers = [traces.tracer, TracerProvider(ALWAYS_OFF).get_tracer("test")]
+    async with traces.cluster(Board) as (_, _, follower):
+        await (board := follower.group().machine).pin(0)
+
+        async def pin(key):
+            with tracers[key % 2].start_as_current_span("application"):
+                await board.pin(key)
+
+        traces.exporter.clear()
+        await pin(1)
+        await gather(pin, range(20))
+        spans = [traces.on_leader(span, "session") for span in traces.named("application")]
+        assert len(spans) == len(traces.named("trioraft lead session")) == 10
+
+
+async def test_groups_that_share_a_connection_keep_their_parents(traces):
+    async with traces.cluster(Board, groups=2) as (cluster, leader, follower):
+        if (other := await cluster.leader(2)) is not leader:
+            await other.group(2).transfer_leadership(leader.node_id)
+        boards = [follower.group(each).machine for each in (1, 2)]
+        for board in boards:
+            await board.pin(0)
+        calls = await traces.gather(lambda board: board.pin(1, bytes(100_000)), boards * 10)
+        assert len({traces.on_leader(span, "session") for _, span in calls}) == 20

@@ -1,0 +1,152 @@
+"""Concurrent queries share a request at every read level, and keep that level's guarantee."""
+
+import itertools
+
+import pytest
+import trio
+import trio.testing
+
+import trioraft
+from trioraft import GroupConfig, QueryFailedError, command, query
+from trioraft.client._group import RemoteGroup
+from trioraft.replicated import _batches, calls_of
+
+from .test_batches import caller_of, gather, running
+
+LEASES = GroupConfig(lease_reads=True)
+
+fresh_levels = pytest.mark.parametrize("level", ["linearizable", "lease", "follower"])
+
+
+class Plain(trioraft.Replicated):
+    total: int
+
+    def __init__(self):
+        self.total = 600
+
+    @command
+    def add(self) -> int:
+        self.total += 1
+        return self.total
+
+    @query
+    def linearizable(self, among: int) -> int:
+        return self.total // among
+
+    @query(level="lease")
+    def lease(self, among: int) -> int:
+        return self.total // among
+
+    @query(level="follower")
+    def follower(self, among: int) -> int:
+        return self.total // among
+
+    @query(level="stale")
+    def stale(self, among: int) -> int:
+        return self.total // among
+
+
+class Pot(Plain, strict=True):
+    pass
+
+
+class Slow(Pot):
+    blocking = True
+
+
+@pytest.fixture(autouse=True)
+def unhurried(monkeypatch):
+    monkeypatch.setattr(_batches, "_QUERY_SECONDS", 60)
+
+
+def forwards(member):
+    return calls_of(member).group._driver.host.counters.forwards
+
+
+@fresh_levels
+async def test_the_queries_of_a_follower_share_a_request(level):
+    async with running(Pot, config=LEASES) as cluster:
+        await (pot := caller_of(cluster, "follower")).add()
+        before = forwards(pot)
+        failure, *results = await gather(getattr(pot, level), range(200))
+        assert type(failure) is QueryFailedError
+        assert results == [601 // among for among in range(1, 200)]
+        assert forwards(pot) - before <= 4  # the first call, two batches, and the failure alone
+
+
+@pytest.mark.parametrize("kind", [Plain, Slow])
+async def test_the_queries_of_other_classes_are_forwarded_alone(kind):
+    async with running(kind) as cluster:
+        await (pot := caller_of(cluster, "follower")).add()
+        before = forwards(pot)
+        assert await gather(pot.linearizable, [1] * 10) == [601] * 10
+        assert forwards(pot) - before == 10
+
+
+@pytest.mark.parametrize("level", ["follower", "stale"])
+async def test_the_reads_that_a_client_spreads_share_a_request(level, monkeypatch):
+    requests, member = itertools.count(), RemoteGroup.member
+    async with running(Pot) as cluster:
+        await cluster.object.add()
+        await cluster.settle()
+        monkeypatch.setattr(RemoteGroup, "member", lambda self: (next(requests), member(self))[1])
+        failure, *results = await gather(getattr(cluster.object, level), range(200))
+        assert type(failure) is QueryFailedError
+        assert results == [601 // among for among in range(1, 200)]
+        assert 3 <= next(requests) <= 4
+
+
+@fresh_levels
+async def test_queries_outlive_the_caller_that_sent_them(level):
+    async with running(Pot, config=LEASES) as cluster:
+        await (pot := caller_of(cluster, "follower")).add()
+        timeouts = [9, 9, 9, 0, 9]
+
+        async def read(among):
+            with trio.move_on_after(timeouts.pop()):
+                return await getattr(pot, level)(among)
+
+        assert (await gather(read, [1] * 5)).count(601) == 4
+
+
+@fresh_levels
+async def test_queries_in_flight_move_to_the_next_leader(level):
+    async with running(Pot, config=LEASES) as cluster:
+        await (pot := caller_of(cluster, "follower")).add()
+
+        async def read():
+            assert await gather(getattr(pot, level), [1] * 20) == [601] * 20
+
+        with trio.fail_after(10):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(read)
+                await trio.testing.wait_all_tasks_blocked()
+                await cluster.crash(cluster.leader)
+
+
+@pytest.mark.parametrize("level", ["linearizable", "lease", "follower", "stale"])
+@pytest.mark.parametrize("where", ["client", "follower"])
+async def test_no_read_goes_back_in_time(where, level, seed):
+    async with running(Pot, config=LEASES, seed=seed) as cluster:
+        writer, reader = caller_of(cluster, "leader"), caller_of(cluster, where)
+        await writer.add()
+        known = 0
+
+        async def read(_):
+            nonlocal known
+            floor = known
+            total = await getattr(reader, level)(1)
+            assert total >= floor
+            known = max(known, total)
+
+        async def read_together():
+            for _ in range(3):
+                assert await gather(read, range(5)) == [None] * 5
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(30):
+                total = await writer.add()
+                if level != "stale":
+                    known = total
+                nursery.start_soon(read_together)
+        assert known > 620
