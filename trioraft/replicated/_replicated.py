@@ -227,8 +227,7 @@ class Replicated(StateMachine):
         if not is_base:
             set_keyword(cls, strict)
 
-    # --- public API
-    # -----------------------------------------------------------------------------------
+    # --- public API -------------------------------------------------------------------------------
 
     @property
     def context(self) -> CommandContext:
@@ -326,8 +325,7 @@ class Replicated(StateMachine):
             raise ConfigError(f"a log index must be a non-negative integer, not {repr_of(after)}")
         return await group.wait_applied(after + 1)
 
-    # --- hooks for subclasses
-    # -------------------------------------------------------------------------
+    # --- hooks for subclasses ---------------------------------------------------------------------
 
     def save(self) -> Iterable[Any]:
         """Return a point-in-time view of the state, like `StateMachine.snapshot`. The default
