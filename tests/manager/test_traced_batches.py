@@ -1,4 +1,4 @@
-"""Each call of a batch has the spans that it would have alone, in the trace of its own caller."""
+"""Each call of a batch has its own spans, in the trace of its own caller."""
 
 from contextlib import asynccontextmanager
 from functools import partial
@@ -15,10 +15,11 @@ from tests.replicated.test_batches import Board, gather
 from tests.replicated.test_shared_reads import LEASES, Pot
 from trioraft.objects import Queue
 from trioraft.replicated import _batches
+from trioraft.sessions._batcher import BATCH_CALLS_MAX
 
 from .cluster import running_cluster
 
-CALLS = 140
+CALLS = BATCH_CALLS_MAX + 12
 """More than fit into one batch."""
 
 

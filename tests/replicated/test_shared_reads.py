@@ -109,6 +109,45 @@ async def test_queries_outlive_the_caller_that_sent_them(level):
         assert (await gather(read, [1] * 5)).count(601) == 4
 
 
+@pytest.mark.parametrize("level", ["lease", "follower", "stale"])
+async def test_a_request_is_cancelled_with_its_last_caller(level, monkeypatch):
+    ended = []
+
+    async def hang(self, query, level):
+        try:
+            await trio.sleep_forever()
+        finally:
+            ended.append(query[0])
+
+    async with running(Pot, config=LEASES) as cluster:
+        await cluster.object.add()
+        monkeypatch.setattr(RemoteGroup, "_call_read", hang)
+        with trio.move_on_after(1):
+            await gather(getattr(cluster.object, level), [1] * 5)
+        await trio.testing.wait_all_tasks_blocked()
+        assert ended == [level, "trioraft/batch"]
+
+
+async def test_a_resent_read_keeps_its_timeout(monkeypatch):
+    async with running(Pot) as cluster:
+        await (pot := caller_of(cluster, "follower")).add()
+        group, tokens = calls_of(pot).group, []
+        monkeypatch.setattr(group._driver.requests, "hand_over", lambda *a: tokens.append(a[2]))
+        lost = trioraft.OutcomeUnknownError("lost")
+        lost.__cause__ = trioraft.TransportError("lost", 1, "lost")
+        async with trio.open_nursery() as nursery:
+            begun = trio.current_time()
+            for _ in range(4):
+                nursery.start_soon(lambda: group.read(["follower", {"among": 1}], level="follower"))
+            await trio.sleep(1)
+            for token in tokens:
+                token.fail(lost)
+            await trio.testing.wait_all_tasks_blocked()
+            assert [token.begun for token in tokens] == [begun] * (2 + 4)
+            nursery.cancel_scope.cancel()
+        monkeypatch.undo()
+
+
 @fresh_levels
 async def test_queries_in_flight_move_to_the_next_leader(level):
     async with running(Pot, config=LEASES) as cluster:

@@ -42,6 +42,7 @@ from ..sessions import (
     encode_open,
     encode_queries,
     may_share,
+    when_left,
 )
 from ..wire import RequestKind, decode_value, encode_value
 from ._lock_timeout import ClientLockTimeout, LockProbe
@@ -248,14 +249,18 @@ class RemoteGroup(RoutedGroup):
         return batcher.query(payload, self._batch_limit())
 
     async def _send_queries(self, level: ReadLevel, calls: Batch, token: Token) -> None:
-        payload, route = encode_queries(calls), await self.find()
+        payload = encode_queries(calls)
         if level == "linearizable":
+            route = await self.find()
             await route.connection.ask(route.key, _QUERY, payload, token)
             return
+        scope = trio.CancelScope()
+        when_left(token, scope.cancel)
 
         async def read() -> None:
             try:
-                token.succeed(await self._call_read(decode_value(payload), level))
+                with scope:
+                    token.succeed(await self._call_read(decode_value(payload), level))
             except RaftError as error:
                 token.fail(error)
             except BaseException:

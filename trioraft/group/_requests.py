@@ -26,6 +26,7 @@ from .._errors import (
     NotLeaderError,
     OutcomeUnknownError,
     ProposalDroppedError,
+    RaftError,
     ReplicaDiffersError,
     TransferRefusedError,
     TransportError,
@@ -109,7 +110,7 @@ class Requests:
         self._machine: Final[Any] = shared.machine
         self._has_leases: Final = shared.config.lease_reads
         self.levels: Final = Levels(shared) if shared.machine._trioraft_has_levels else None
-        self._forwarded_reads = 0
+        self._reads = 0  # in `_ask_read`
         self._batchers: dict[RequestKind, Batcher] | None = None  # lazy, to keep idle groups small
 
     def batch_bytes(self) -> int:
@@ -120,19 +121,12 @@ class Requests:
             return 0
         return min(BATCH_BYTES_MAX, self._core.config.entry_bytes_max)
 
-    async def ask(
-        self,
-        kind: RequestKind,
-        payload: bytes,
-        begun: float | None = None,
-        batcher: Batcher | None = None,
-    ) -> Any:
+    async def ask(self, kind: RequestKind, payload: bytes, begun: float | None = None) -> Any:
         """Submit a local request to the leader and return its result.
 
         Args:
             begun: when the caller started waiting, if earlier than now. inf exempts the request
                 from `forward_timeout`.
-            batcher: lets a read share its request with others.
 
         Raises:
             NotLeaderError: no leader appeared within the duration of an election.
@@ -149,13 +143,8 @@ class Requests:
                 continue
             asked = leadership.present
             waiter = QueryWaiter(begun) if kind is _QUERY else Waiter(begun)
+            self.hand_over(kind, payload, waiter)
             try:
-                if batcher is not None:
-                    if (answer := await batcher.query(payload, self.batch_bytes())) is not None:
-                        return answer
-                    batcher = None
-                    continue
-                self.hand_over(kind, payload, waiter)
                 return await waiter.wait()
             except trio.Cancelled:
                 if isinstance(waiter, QueryWaiter) and waiter.on_leave is not None:
@@ -363,7 +352,7 @@ class Requests:
                 return await self._read_at_leader(query)
             case "follower":
                 begun = trio.current_time()
-                index = await self._forward_read(_READ_INDEX, b"", begun)
+                index = await self._ask_read(_READ_INDEX, b"", begun)
                 value, _ = await self.read_here(index, query, begun)
                 return value
             case "stale":
@@ -424,7 +413,7 @@ class Requests:
             try:
                 match query:
                     case [str(name), dict()] if may_share(name):
-                        return await self._forward_read(_QUERY, payload, begun)
+                        return await self._ask_read(_QUERY, payload, begun)
                 return await self.ask(_QUERY, payload, begun)
             except OutcomeUnknownError:
                 is_late = trio.current_time() >= begun + self._host.forward_timeout
@@ -438,23 +427,29 @@ class Requests:
         )
         return value
 
-    async def _forward_read(self, kind: RequestKind, payload: bytes, begun: float) -> Any:
+    async def _ask_read(self, kind: RequestKind, payload: bytes, begun: float) -> Any:
         """Like `ask`, but the concurrent reads of a follower share a request.
 
         NB: a read joins only a request that has not been sent yet. The read index of an earlier one
         may lack a write that was acknowledged before this read began.
         """
-        batcher = None
-        if self._forwarded_reads and self._leadership.leader != self._host.node_id:
-            self._batchers = self._batchers or {
-                each: Batcher(partial(self._send_reads, each)) for each in (_QUERY, _READ_INDEX)
-            }
-            batcher = self._batchers[kind]
-        self._forwarded_reads += 1
+        self._reads += 1
         try:
-            return await self.ask(kind, payload, begun, batcher)
+            is_remote = self._leadership.believed not in (None, self._host.node_id)
+            if self._reads > 1 and is_remote and (limit := self.batch_bytes()):
+                self._batchers = self._batchers or {
+                    each: Batcher(partial(self._send_reads, each)) for each in (_QUERY, _READ_INDEX)
+                }
+                # Only the first attempt is shared, so that each read keeps its own timeout.
+                try:
+                    if (answer := await self._batchers[kind].query(payload, limit)) is not None:
+                        return answer
+                except RaftError:
+                    if trio.current_time() >= begun + self._host.forward_timeout:
+                        raise
+            return await self.ask(kind, payload, begun)
         finally:
-            self._forwarded_reads -= 1
+            self._reads -= 1
 
     async def _send_reads(self, kind: RequestKind, calls: Batch, token: Token) -> None:
         token.begun = self._host.current_time()

@@ -134,7 +134,8 @@ class TracedRequests(Requests):
         if not forwarded:
             begin = partial(self._tracing.begin, kind.name.lower(), self._group_id)
             contexts = contexts_of(token)
-            # The payload decides, because the client service drops invalid calls from it.
+            # The payload decides, because the client service drops invalid calls from it. A request
+            # for a read index has none, and stands for all its callers.
             numbers = self._numbers_in(kind, payload) or contexts or [0]
             spans = (contexts[each].run(begin) if contexts else begin() for each in numbers)
             token = TracedToken(token, *spans)
@@ -156,7 +157,7 @@ class TracedRequests(Requests):
         """Move each span to its own entry."""
         traced = cast(TracedToken, token)
         parts = super()._split(payload, traced)
-        if len(parts) != len(traced.spans):
+        if len(parts) != len(traced.spans):  # a replica that lags may not recognize a batch
             return parts
         spans, traced.spans = traced.spans, ()
         return [

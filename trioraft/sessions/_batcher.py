@@ -141,16 +141,19 @@ def contexts_of(token: Token) -> Mapping[int, Context]:
 class _Callers:
     """The `Token` of a batch, which hands each caller its part of the response."""
 
-    __slots__ = ("begun", "calls", "contexts", "limit", "size", "waiters")
+    __slots__ = ("begun", "calls", "contexts", "left", "limit", "on_leave", "size", "waiters")
 
     def __init__(self, limit: int) -> None:
         self.begun, self.size, self.limit = math.inf, _HEAD_BYTES, limit
         self.calls: Batch = {}
         self.contexts: dict[int, Context] = {}
         self.waiters: list[Waiter] = []
+        self.left = 0
+        self.on_leave: Callable[[], None] | None = None
+        """Called when the last caller has been cancelled. See `when_left`."""
 
     def succeed(self, result: Any) -> None:
-        """A result that is not a map, such as a read index, goes to all callers."""
+        """Only a batch has a map as its result. A lone call's bytes, or a read index, go to all."""
         for number, waiter in zip(self.calls, self.waiters, strict=True):
             waiter.succeed(result.get(number, NOT_RUN) if type(result) is dict else result)
 
@@ -175,7 +178,7 @@ def _copy(error: Exception) -> Exception:
 class Batcher:
     """Collects the commands of one session, or the queries of one proxy or replica."""
 
-    __slots__ = ("_queries", "_send", "pending")
+    __slots__ = ("_last_number", "_send", "pending")
 
     def __init__(self, send: Callable[[Batch, Token], Awaitable[None]]) -> None:
         """
@@ -183,7 +186,7 @@ class Batcher:
             send: hands calls over, and a single one as an ordinary request. It waits only for a
                 connection with room. If it raises, it has sent nothing.
         """
-        self._send, self._queries = send, 0
+        self._send, self._last_number = send, 0
         self.pending: _Callers | None = None
         """What has been collected. To follow it with a call alone, `ask` with a limit of 0."""
 
@@ -223,14 +226,20 @@ class Batcher:
             if self.pending is batch:
                 self.pending = None
                 await self._hand_over(batch)
-        return await waiter.wait()
+        try:
+            return await waiter.wait()
+        except trio.Cancelled:
+            batch.left += 1
+            if batch.left == len(batch.waiters) and batch.on_leave is not None:
+                batch.on_leave()
+            raise
 
     async def query(self, payload: bytes, limit: int) -> Any:
         """Like `ask`, for a read. None means that it must be sent alone."""
         if not self.takes(payload, limit):
             return None
-        self._queries += 1
-        answer = await self.ask(self._queries, payload, limit)
+        self._last_number += 1
+        answer = await self.ask(self._last_number, payload, limit)
         return None if answer is NOT_RUN else answer
 
     async def _hand_over(self, batch: _Callers) -> None:
