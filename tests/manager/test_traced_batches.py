@@ -1,6 +1,10 @@
 """Each call of a batch has its own spans, in the trace of its own caller."""
 
+import gc
+import weakref
+from collections import Counter
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from functools import partial
 
 import pytest
@@ -13,9 +17,12 @@ from opentelemetry.sdk.trace.sampling import ALWAYS_OFF
 from tests.client.kit import connect
 from tests.replicated.test_batches import Board, gather
 from tests.replicated.test_shared_reads import LEASES, Pot
+from trioraft import GroupConfig
+from trioraft.group import driver_of
 from trioraft.objects import Queue
 from trioraft.replicated import _batches
-from trioraft.sessions._batcher import BATCH_CALLS_MAX
+from trioraft.sessions._batcher import BATCH_CALLS_MAX, BATCH_LEVEL, encode_queries
+from trioraft.wire import RequestKind, encode_value
 
 from .cluster import running_cluster
 
@@ -31,7 +38,7 @@ class Traces:
 
     @asynccontextmanager
     async def cluster(self, kind, **options):
-        options |= {"machine": kind, "group_config": LEASES, "tracer": self.tracer}
+        options = {"machine": kind, "group_config": LEASES, "tracer": self.tracer} | options
         with trio.fail_after(120):
             async with running_cluster(**options) as cluster:
                 leader = await cluster.leader()
@@ -149,3 +156,69 @@ async def test_groups_that_share_a_connection_keep_their_parents(traces):
             await board.pin(0)
         calls = await traces.gather(lambda board: board.pin(1, bytes(100_000)), boards * 10)
         assert len({traces.on_leader(span, "session") for _, span in calls}) == 20
+
+
+@pytest.mark.parametrize(
+    ("untraced", "name"), [("leader", "session"), ("follower", "lead session")]
+)
+async def test_a_tracer_on_one_side_sees_each_call(traces, untraced, name):
+    async with traces.cluster(Queue) as (cluster, leader, follower):
+        node_id, cluster.tracer = (leader if untraced == "leader" else follower).node_id, None
+        await cluster.quit(node_id)
+        await cluster.start(node_id)
+        await trio.sleep(5)
+        if (current := await cluster.leader()) is not leader:
+            await current.group().transfer_leadership(leader.node_id)
+        await (queue := follower.group().machine).put(0)
+        await traces.gather(queue.put, range(20))
+        names = Counter(each.name for each in traces.exporter.get_finished_spans())
+        assert names == {"application": 20, f"trioraft {name}": 20}
+
+
+async def test_a_replica_that_lags_behind_the_level_sends_one_parent(traces):
+    """It cannot know that its leader accepts more."""
+    async with traces.cluster(Board) as (_, _, follower):
+        await follower.group().machine.pin(0)
+        driver = driver_of(follower.group())
+        query = encode_value(["keys", {}])
+        for driver.applier.level, count in (BATCH_LEVEL - 1, 1), (BATCH_LEVEL, 2):
+            traces.exporter.clear()
+            answers = await driver.requests.ask(
+                RequestKind.QUERY, encode_queries({1: query, 2: query})
+            )
+            assert [*answers] == [1, 2]
+            assert len(traces.named("trioraft lead query")) == count
+
+
+@pytest.mark.parametrize("keep_entries", [0, 1000], ids=["snapshot", "overwritten"])
+async def test_a_deposed_leader_forgets_its_uncommitted_calls(traces, keep_entries):
+    config = GroupConfig(snapshot_entries=20, keep_entries=keep_entries)
+    request, markers = ContextVar("request"), []
+
+    async def pin(key):
+        request.set(marker := {key})
+        markers.append(weakref.ref(marker))
+        await board.pin(key)
+
+    async with traces.cluster(Board, group_config=config) as (cluster, leader, _):
+        await (board := leader.group().machine).pin(0)
+        cluster.network.isolate(leader.node_id)
+        with trio.move_on_after(0.5):
+            await gather(pin, range(10))
+        successor = await cluster.leader(among={1, 2, 3} - {leader.node_id})
+        for key in range(45 if keep_entries == 0 else 1):
+            await successor.group().machine.pin(key)
+        await trio.sleep(30)
+        traces.exporter.clear()
+        cluster.network.heal_all()
+        await trio.sleep(30)
+        await successor.group().machine.pin(0)
+        await leader.group().read_barrier()
+        gc.collect()
+        assert [marker() for marker in markers] == [None] * 10
+        committed = [
+            span.attributes["trioraft.node"]
+            for span in traces.named("trioraft lead session")
+            if "committed" in [event.name for event in span.events]
+        ]
+        assert committed == [successor.node_id]

@@ -131,11 +131,12 @@ core_messages = st.one_of(
     st.builds(Removed, *ends, numbers),
     st.builds(OtherGroup, *ends, flags, st.lists(node_ids, max_size=4).map(tuple)),
 )
+trace_parents = st.lists(st.binary(min_size=25, max_size=25), min_size=1, max_size=3).map(b"".join)
 messages = st.one_of(
     core_messages,
     st.builds(Forward, numbers, numbers, payloads, st.sampled_from(RequestKind)),
     st.builds(ForwardReply, numbers, numbers, st.sampled_from(ForwardOutcome), payloads),
-    st.builds(TraceParent, numbers, numbers, st.binary(min_size=25, max_size=25)),
+    st.builds(TraceParent, numbers, numbers, trace_parents),
     st.builds(
         SnapshotReply,
         sources,

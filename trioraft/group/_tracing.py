@@ -19,7 +19,7 @@ from opentelemetry import trace
 from opentelemetry.trace import NonRecordingSpan, Span, SpanContext, Status, StatusCode, TraceFlags
 
 from .._errors import explain
-from .._types import EntryId, GroupId, Index, NodeId
+from .._types import EntryId, GroupId, NodeId
 from ..core import Entry
 from ..sessions import (
     BATCH_LEVEL,
@@ -184,22 +184,24 @@ class Stages:
         self, accepted: Callable[[Any, EntryId], None], apply: Callable[[Sequence[Entry]], None]
     ) -> None:
         self._accepted, self._apply = accepted, apply
-        # By index. If another leader overwrites an entry, its token stays until that index commits.
-        self._tokens: dict[Index, TracedToken] = {}
+        self._tokens: dict[EntryId, TracedToken] = {}
 
     def accepted(self, token: Any, at: EntryId) -> None:
         """As `Ports.accepted`."""
         if type(token) is TracedToken:
             for span in token.spans:
                 span.add_event("in the log", {"trioraft.index": at.index, "trioraft.term": at.term})
-            self._tokens[at.index] = token
+            self._tokens[at] = token
         self._accepted(token, at)
 
     def apply(self, entries: Sequence[Entry]) -> None:
         """As `Ports.apply`."""
-        if self._tokens:
+        if self._tokens and entries:
             for entry in entries:
-                if (token := self._tokens.pop(entry.index, None)) is not None:
-                    for span in token.spans:
-                        span.add_event("committed")
+                token = self._tokens.pop(EntryId(entry.term, entry.index), None)
+                for span in token.spans if token else ():
+                    span.add_event("committed")
+            # The entries of an earlier term were overwritten, or are covered by a snapshot.
+            if self._tokens and next(iter(self._tokens)).term < (term := entries[-1].term):
+                self._tokens = {at: each for at, each in self._tokens.items() if at.term >= term}
         self._apply(entries)

@@ -362,8 +362,8 @@ async def open_manager(
         clients: the rights of clients, by certificate name. Other clients with a certificate have
             only the ``read`` right. Without TLS, anyone who can reach the port has all rights.
         generator: the source of all randomness. Seed it to make a test reproducible.
-        tracer: an OpenTelemetry tracer. Each request gets a span on the node that received it, and
-            one on the leader that records when the entry was appended and committed.
+        tracer: an OpenTelemetry tracer. Each attempt of a call gets a span on the node that
+            received it, and one on the leader that shows when it was appended and committed.
         placement: enables named groups: the cluster can place them on this node, and this node can
             call `MultiRaftManager.create_group`. Disabled by default, at no cost.
         join: the address of any member of a running cluster, or of several. The node starts at

@@ -92,7 +92,7 @@ async def main(node_id: int, directory: str, addresses: dict[int, str]) -> None:
         transport=tr.TcpTransport(),
         server=tr.RpcServerConfig(bind_addr=addresses[node_id]),
         addresses=addresses,
-        tracer=TracerProvider().get_tracer("crowd"),  # an old node rejects the parents of a batch
+        tracer=TracerProvider().get_tracer("crowd"),  # so that old nodes get trace parents
     ) as manager:
         if node_id == RELAY:
             await serve(Counter())
