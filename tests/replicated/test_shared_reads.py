@@ -7,7 +7,7 @@ import trio
 import trio.testing
 
 import trioraft
-from trioraft import GroupConfig, QueryFailedError, command, query
+from trioraft import BusyError, GroupConfig, QueryFailedError, command, query
 from trioraft.client._group import RemoteGroup
 from trioraft.replicated import _batches, calls_of
 
@@ -96,17 +96,40 @@ async def test_the_reads_that_a_client_spreads_share_a_request(level, monkeypatc
         assert 3 <= next(requests) <= 4
 
 
-@fresh_levels
+@pytest.mark.parametrize("level", ["linearizable", "follower"])
 async def test_queries_outlive_the_caller_that_sent_them(level):
-    async with running(Pot, config=LEASES) as cluster:
+    async with running(Pot) as cluster:
         await (pot := caller_of(cluster, "follower")).add()
-        timeouts = [9, 9, 9, 0, 9]
+        timeouts, before = [9, 9, 9, 0, 9], forwards(pot)
 
         async def read(among):
             with trio.move_on_after(timeouts.pop()):
                 return await getattr(pot, level)(among)
 
         assert (await gather(read, [1] * 5)).count(601) == 4
+        assert forwards(pot) - before == 2
+
+
+async def test_shared_follower_reads_wait_for_their_read_index(seed):
+    async with running(Pot, seed=seed) as cluster:
+        writer, reader = caller_of(cluster, "leader"), caller_of(cluster, "follower")
+        await writer.add()
+        await cluster.settle()
+        cluster.slow_disk(cluster.leader % 3 + 1, 0.5)
+        total = await writer.add()
+        assert await gather(reader.follower, [1] * 5) == [total] * 5
+
+
+async def test_an_overloaded_leader_is_not_asked_again_by_each_read(monkeypatch):
+    async with running(Pot) as cluster:
+        await (pot := caller_of(cluster, "follower")).add()
+        leader = calls_of(caller_of(cluster, "leader")).group._driver.requests
+        monkeypatch.setattr(leader, "_put", lambda *given: given[2].fail(BusyError("full")))
+        group, before = calls_of(pot).group._group, forwards(pot)
+        errors = await gather(group.read, [["linearizable", {"among": 1}]] * 50)
+        assert {*map(type, errors)} == {BusyError}
+        assert forwards(pot) - before == 2
+        monkeypatch.undo()
 
 
 @pytest.mark.parametrize("level", ["lease", "follower", "stale"])
@@ -138,7 +161,7 @@ async def test_a_resent_read_keeps_its_timeout(monkeypatch):
         async with trio.open_nursery() as nursery:
             begun = trio.current_time()
             for _ in range(4):
-                nursery.start_soon(lambda: group.read(["follower", {"among": 1}], level="follower"))
+                nursery.start_soon(group._driver.requests.read, ["follower", {}], "follower")
             await trio.sleep(1)
             for token in tokens:
                 token.fail(lost)

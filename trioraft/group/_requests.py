@@ -26,7 +26,6 @@ from .._errors import (
     NotLeaderError,
     OutcomeUnknownError,
     ProposalDroppedError,
-    RaftError,
     ReplicaDiffersError,
     TransferRefusedError,
     TransportError,
@@ -121,12 +120,20 @@ class Requests:
             return 0
         return min(BATCH_BYTES_MAX, self._core.config.entry_bytes_max)
 
-    async def ask(self, kind: RequestKind, payload: bytes, begun: float | None = None) -> Any:
+    async def ask(
+        self,
+        kind: RequestKind,
+        payload: bytes,
+        begun: float | None = None,
+        batcher: Batcher | None = None,
+    ) -> Any:
         """Submit a local request to the leader and return its result.
 
         Args:
             begun: when the caller started waiting, if earlier than now. inf exempts the request
                 from `forward_timeout`.
+            batcher: for the first attempt of a read. Later ones are sent alone, so that each read
+                keeps its own timeout.
 
         Raises:
             NotLeaderError: no leader appeared within the duration of an election.
@@ -143,9 +150,13 @@ class Requests:
                 continue
             asked = leadership.present
             waiter = QueryWaiter(begun) if kind is _QUERY else Waiter(begun)
-            self.hand_over(kind, payload, waiter)
             try:
-                return await waiter.wait()
+                if batcher is None:
+                    self.hand_over(kind, payload, waiter)
+                    return await waiter.wait()
+                first, batcher = batcher, None
+                if (answer := await first.query(payload, self.batch_bytes())) is not None:
+                    return answer
             except trio.Cancelled:
                 if isinstance(waiter, QueryWaiter) and waiter.on_leave is not None:
                     waiter.on_leave()
@@ -435,19 +446,13 @@ class Requests:
         """
         self._reads += 1
         try:
-            is_remote = self._leadership.believed not in (None, self._host.node_id)
-            if self._reads > 1 and is_remote and (limit := self.batch_bytes()):
-                self._batchers = self._batchers or {
-                    each: Batcher(partial(self._send_reads, each)) for each in (_QUERY, _READ_INDEX)
-                }
-                # Only the first attempt is shared, so that each read keeps its own timeout.
-                try:
-                    if (answer := await self._batchers[kind].query(payload, limit)) is not None:
-                        return answer
-                except RaftError:
-                    if trio.current_time() >= begun + self._host.forward_timeout:
-                        raise
-            return await self.ask(kind, payload, begun)
+            is_shared = self._reads > 1 and self._leadership.leader != self._host.node_id
+            if not (is_shared and self.batch_bytes()):
+                return await self.ask(kind, payload, begun)
+            self._batchers = self._batchers or {
+                each: Batcher(partial(self._send_reads, each)) for each in (_QUERY, _READ_INDEX)
+            }
+            return await self.ask(kind, payload, begun, self._batchers[kind])
         finally:
             self._reads -= 1
 
