@@ -34,7 +34,7 @@ def test_the_client_imports_only_value_types_from_group() -> None:
         if isinstance(node, ast.ImportFrom) and (node.module or "").split(".")[0] == "group"
         for alias in node.names
     }
-    assert imported == {"AppliedEntry", "ReadLevel", "Reset", "StaleRead"}
+    assert imported == {"AppliedEntry", "ReadLevel", "Reset"}
 
 
 @pytest.mark.filterwarnings("ignore:Cluster.* is deprecated")

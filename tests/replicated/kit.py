@@ -7,7 +7,7 @@ from typing import Any
 
 import trio
 
-from trioraft import ApplyContext, CommandFailedError, Replicated, StaleRead
+from trioraft import ApplyContext, CommandFailedError, Replicated
 from trioraft.group import LoopGuard
 from trioraft.objects import check_replicated, join_group
 from trioraft.replicated import is_waiting
@@ -68,7 +68,7 @@ class OneLog:
 
     async def wait(self, question: list[Any], level: str) -> bytes:
         """Raise `EndOfChannel` where a real group would park the query."""
-        answer: bytes = (await self.read(question, level="stale")).value
+        answer: bytes = await self.query(question, "stale")
         if is_waiting(answer):
             raise trio.EndOfChannel
         return answer
@@ -77,13 +77,9 @@ class OneLog:
         self.failures.append((failure, error))
 
     async def query(self, question: list[Any], level: str) -> Any:
-        return await self.read(question, level=level)
-
-    async def read(self, query: Any, *, level: str) -> Any:
         await trio.lowlevel.checkpoint()
         self.levels.append(level)
-        value = self.machines[0].query(decode_value(encode_value(query)))
-        return StaleRead(value, len(self.log)) if level == "stale" else value
+        return self.machines[0].query(decode_value(encode_value(question)))
 
 
 def replay(machine: Replicated, payload: bytes, index: int, time: float = 0.0) -> bytes:

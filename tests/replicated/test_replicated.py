@@ -221,7 +221,7 @@ class TestRefusedBeforeTheLog:
         with pytest.raises(TypeError, match="only calls of its methods, not int"):
             await log.propose(5)
         with pytest.raises(TypeError, match="query methods, not with int"):
-            await log.read(5, level="stale")
+            await log.query(5, "stale")
         assert log.log == []
 
     def test_before_the_object_is_in_a_group(self) -> None:

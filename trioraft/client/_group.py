@@ -24,7 +24,7 @@ from .._errors import (
     UnknownMethodError,
 )
 from .._types import GroupId, Index, NodeId
-from ..group import ReadLevel, StaleRead
+from ..group import ReadLevel
 from ..replicated import (
     Call,
     CallCodec,
@@ -88,10 +88,13 @@ class RemoteGroup(RoutedGroup):
     def _batch_limit(self) -> int:
         return 0 if self._route is None else self._batch_bytes
 
-    async def read(self, query: Any, *, level: ReadLevel = "linearizable") -> Any:
-        """See `RaftGroup.read`. ``follower`` and ``stale`` reads are spread over the members, and
-        are monotonic for this client. A `StaleRead` has the highest index that it has seen.
+    def query(self, question: list[Any], level: ReadLevel) -> Awaitable[Any]:
+        """See `ObjectGroup.query`. ``follower`` and ``stale`` reads are spread over the members,
+        and are monotonic for this client.
         """
+        return self.retry(partial(self._read_once, question, level))
+
+    async def _read_once(self, query: Any, level: ReadLevel) -> Any:
         if level == "linearizable":
             if are_large((), query[1]):
                 payload = await pack_anywhere(lambda args, _: encode_value(args), (*query,), {})
@@ -100,16 +103,6 @@ class RemoteGroup(RoutedGroup):
             if self._may_share(query) and (answer := await self._share(payload, level)):
                 return answer
             return await self.ask(await self.find(), _QUERY, payload)
-        if level == "stale":
-            return StaleRead(await self.retry(partial(self._read_once, query, level)), self._seen)
-        return await self._read_once(query, level)
-
-    def query(self, question: list[Any], level: ReadLevel) -> Awaitable[Any]:
-        """See `ObjectGroup.query`."""
-        return self.retry(partial(self.read, question, level=level))
-
-    async def _read_once(self, query: Any, level: ReadLevel) -> Any:
-        """Make one attempt at a read that is not linearizable."""
         # A local replica needs no request, and shares those that it forwards.
         is_remote = self._route is not None and not self._route.is_local
         is_shared = is_remote and self._may_share(query) and not are_large((), query[1])
@@ -196,7 +189,7 @@ class RemoteGroup(RoutedGroup):
             return bytes(answer)
         # The node is older than its leader, so it can only forward the query.
         await trio.sleep(_POLL_INTERVAL)
-        return bytes(await self.retry(partial(self.read, question, level="linearizable")))
+        return bytes(await self.query(question, "linearizable"))
 
     def lock_timeout(self, *, is_in_line: bool) -> ClientLockTimeout | None:
         """See `ObjectGroup.lock_timeout`."""

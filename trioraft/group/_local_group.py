@@ -56,15 +56,17 @@ class LocalGroup:
     async def locate(self, *, is_fresh: bool) -> None:
         """Do nothing: a replica knows its own group."""
 
-    async def read(self, query: Any, *, level: ReadLevel) -> Any:
-        return await self._group.read(query, level=level)
-
     def query(self, question: list[Any], level: ReadLevel) -> Awaitable[Any]:
         """See `ObjectGroup.query`."""
         retries = self._driver.retries
         if level == "linearizable":
             return retries.retry(partial(retries.query_once, question))
-        return retries.read(partial(self.read, question, level=level))
+        if level == "stale":
+            return self._read_stale(question)
+        return retries.read(partial(self._group.read, question, level=level))
+
+    async def _read_stale(self, question: list[Any]) -> Any:
+        return (await self._group.read(question, level="stale")).value
 
     async def read_barrier(self) -> Index:
         """See `Requests.wait_barrier`."""

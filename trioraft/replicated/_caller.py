@@ -75,10 +75,8 @@ class ObjectGroup(Protocol):
 
     async def retry(self, attempt: Callable[[], Awaitable[R]]) -> R: ...
 
-    async def read(self, query: Any, *, level: ReadLevel) -> Any: ...
-
     def query(self, question: list[Any], level: ReadLevel) -> Awaitable[Any]:
-        """Retry a `read` that is not ``stale`` until it succeeds."""
+        """Return a query's outcome, with retries. A member's ``stale`` one needs no leader."""
 
     async def read_barrier(self) -> Index:
         """See `Requests.wait_barrier`. Also refreshes the object's version and feature level."""
@@ -531,11 +529,7 @@ class ObjectCaller:
 
     async def read(self, group: ObjectGroup, question: list[Any], level: ReadLevel) -> Outcome:
         """Send a packed query, wait while it raises `NotYet`, and return its outcome."""
-        answer: Outcome
-        if level == "stale":
-            answer = (await group.read(question, level="stale")).value
-        else:
-            answer = await group.query(question, level)
+        answer: Outcome = await group.query(question, level)
         if is_waiting(answer):
             answer = await self.wait(group, question, level)
         if is_unknown(answer) and (first := lock_in(answer)) is not None:
