@@ -10,12 +10,14 @@ import attrs
 import pytest
 import trio
 
+from tests.replicated.test_batches import Plain
 from trioraft import (
     BusyError,
     GroupConfig,
     MemoryTransport,
     OutcomeUnknownError,
     RaftGroup,
+    ResultError,
     TcpTransportConfig,
 )
 from trioraft.group import Driver
@@ -349,3 +351,17 @@ async def test_a_leader_that_has_not_stored_the_id_of_a_new_node_rejects_its_req
             assert type(await outcome_of(pair.group.read_barrier)) is BusyError
             assert type(await outcome_of(lambda: pair.group.propose("no"))) is OutcomeUnknownError
         assert pair.leader.machines[1].commands == ["first"]
+
+
+@pytest.mark.parametrize("method", ["blob", "zeros"])
+async def test_a_result_that_fits_no_frame_is_not_requested_forever(virtual_time, method):
+    with trio.fail_after(30):
+        async with trio.open_nursery() as nursery:
+            cluster = Cluster(nursery, machine=Plain, group_config=GroupConfig(entry_bytes_max=999))
+            cluster.transport_config = TcpTransportConfig(frame_bytes_max=1 << 20)
+            await cluster.start()
+            follower = cluster.nodes[(await cluster.leader()).node_id % 3 + 1].group().machine
+            with pytest.raises(ResultError, match="frame_bytes_max"):
+                await getattr(follower, method)(2 << 20)
+            assert len(await follower.keys()) == (method == "blob")
+            nursery.cancel_scope.cancel()

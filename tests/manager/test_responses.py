@@ -14,7 +14,7 @@ from trioraft.manager import _responses
 from trioraft.manager._responses import Responses
 from trioraft.observe import Counters
 from trioraft.transport import TransportStatistics
-from trioraft.wire import Envelope, ForwardOutcome, ForwardReply
+from trioraft.wire import Envelope, ForwardOutcome, ForwardReply, RequestKind
 
 TIMEOUT = 10
 
@@ -44,7 +44,7 @@ class Link:
     def respond(self, *numbers: int, size: int = 1) -> None:
         for number in numbers:
             reply = ForwardReply(1, number, ForwardOutcome.RESULT, bytes(size))
-            self.responses.send(GroupKey(1), trio.current_time(), reply)
+            self.responses.send(GroupKey(1), trio.current_time(), RequestKind.COMMAND, reply)
 
     def flush(self) -> list[int]:
         self.sent.clear()

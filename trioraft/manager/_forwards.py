@@ -135,6 +135,16 @@ def unknown_reply(request: Forward | ForwardReply, reason: str) -> ForwardReply:
     )
 
 
+def oversized_reply(reply: ForwardReply, kind: RequestKind, limit: int) -> ForwardReply:
+    """Replace a response that exceeds `limit` bytes."""
+    text = f"the result is too large for a frame ({len(reply.body)} bytes; the limit is {limit})"
+    if kind is RequestKind.COMMAND:
+        return unknown_reply(reply, text)
+    # NB: queries and sessions retry an unknown outcome, and would get this result forever.
+    body = encode_value(f"the call has run, but {text}: return less, or raise frame_bytes_max")
+    return ForwardReply(reply.incarnation, reply.number, ForwardOutcome.NOT_KEPT, body)
+
+
 def _reply(request: Forward, outcome: ForwardOutcome, body: Any) -> ForwardReply:
     try:
         return ForwardReply(request.incarnation, request.number, outcome, encode_value(body))

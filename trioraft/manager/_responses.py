@@ -19,9 +19,9 @@ import trio
 from .._types import GroupKey, NodeId
 from ..observe import Counters
 from ..transport import MultiplexedTransport
-from ..wire import Envelope, ForwardReply
+from ..wire import Envelope, ForwardReply, RequestKind
 from ._dispatcher import LANES
-from ._forwards import unknown_reply
+from ._forwards import oversized_reply, unknown_reply
 
 SENT_MAX: Final = 4096
 """How many sent responses are kept."""
@@ -67,14 +67,14 @@ class Responses:
         self._bytes = 0
         self._is_closed = False
 
-    def send(self, key: GroupKey, begun: float, reply: ForwardReply) -> None:
+    def send(self, key: GroupKey, begun: float, kind: RequestKind, reply: ForwardReply) -> None:
         """Send the response to a request that arrived at `begun`."""
         if self._is_closed:
             return
         self._counters.messages_out += 1
         transport, peer, size = self._transport, self._peer, len(reply.body)
         if size > transport.payload_bytes_max:
-            reply = unknown_reply(reply, "the result is too large for a frame")
+            reply = oversized_reply(reply, kind, transport.payload_bytes_max)
             size = len(reply.body)
         envelopes = (Envelope(key, reply),)
         # Older results make way, because the newest are the most likely to be lost.

@@ -441,7 +441,7 @@ class Router:
                 self._transport, peer, self._forward_timeout, self._counters
             )
         now = trio.current_time()
-        reply = partial(self._responses[peer].send, key, now)
+        reply = partial(self._responses[peer].send, key, now, request.kind)
         if seen.incarnation != request.incarnation or not seen.is_news(request.number):
             if seen.incarnation != request.incarnation or not seen.is_too_old(request.number):
                 self._counters.messages_duplicate += 1
