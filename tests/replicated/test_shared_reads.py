@@ -212,3 +212,23 @@ async def test_no_read_goes_back_in_time(where, level, seed):
                     known = total
                 nursery.start_soon(read_together)
         assert known > 620
+
+
+@pytest.mark.parametrize("count", [1, 5])
+async def test_a_stale_read_never_precedes_the_state_that_an_error_showed(count, seed):
+    class Shown(Pot):
+        @query(level="stale")
+        def show(self, _: int) -> None:
+            raise ValueError(self.total)
+
+    async with running(Shown, seed=seed) as cluster:
+        writer, reader = caller_of(cluster, "leader"), cluster.object
+        await reader.add()
+        await gather(reader.stale, [1] * 300)
+        await cluster.settle()
+        cluster.slow_disk(cluster.leader % 3 + 1, 0.5)
+        for _ in range(6):
+            await trio.sleep(2)  # the slow replica catches up, and then misses one write
+            await writer.add()
+            shown = max(int(error.text) for error in await gather(reader.show, range(count)))
+            assert await reader.stale(1) >= shown

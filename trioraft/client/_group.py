@@ -19,6 +19,7 @@ from .._errors import (
     BusyError,
     CommandFailedError,
     EntryTooLargeError,
+    QueryFailedError,
     RaftError,
     SessionExpiredError,
     UnknownMethodError,
@@ -115,7 +116,13 @@ class RemoteGroup(RoutedGroup):
             route = await self.find()
             return (await route.connection.call("read", self.id, query, level))[0]
         connection = await self.member()
-        value, index = await connection.call("read", self.id, query, level, self._seen)
+        try:
+            value, index = await connection.call("read", self.id, query, level, self._seen)
+        except QueryFailedError:
+            if level == "stale":  # the error may show the state, and comes without its index
+                index = await connection.call("wait-applied", self.id, 0)
+                self._seen = max(self._seen, index)
+            raise
         self._seen = max(self._seen, index)
         return value
 
