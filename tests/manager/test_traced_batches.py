@@ -222,3 +222,28 @@ async def test_a_deposed_leader_forgets_its_uncommitted_calls(traces, keep_entri
             if "committed" in [event.name for event in span.events]
         ]
         assert committed == [successor.node_id]
+
+
+async def test_each_follower_read_of_a_client_has_its_spans(traces):
+    async with traces.cluster(Pot) as (cluster, leader, _), connect(cluster) as client:
+        await leader.group().machine.add()
+        await (pot := client.open(1, Pot)).add()
+        for _ in range(3):  # the batches reach each member, and some reach it together
+            traces.exporter.clear()
+            assert await gather(pot.follower, [1] * 4 * CALLS) == [602] * 4 * CALLS
+            spans = traces.named("trioraft lead read_index")
+            assert len(spans) == len({span.context.trace_id for span in spans}) == 4 * CALLS
+
+
+async def test_only_the_query_that_fails_in_a_batch_has_spans_with_errors(traces):
+    async with traces.cluster(Pot) as (_, _, follower):
+        await (pot := follower.group().machine).add()
+        for result, span in await traces.gather(
+            lambda among: gather(pot.linearizable, [among]), [0, 1] * 5
+        ):
+            own = [
+                each.status.is_ok
+                for each in traces.exporter.get_finished_spans()
+                if each.parent and each.context.trace_id == span.context.trace_id
+            ]
+            assert {*own} == {result == [601]}

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Collection, Sequence
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, cast
 
@@ -22,6 +23,7 @@ from .._errors import explain
 from .._types import EntryId, GroupId, NodeId
 from ..core import Entry
 from ..sessions import (
+    BATCH,
     BATCH_LEVEL,
     Token,
     command_of,
@@ -29,24 +31,34 @@ from ..sessions import (
     decode_batch,
     decode_queries,
     is_batch,
+    is_valid_batch,
     when_left,
 )
 from ..wire import RequestKind
 from ._context import Shared
 from ._leadership import Leadership, RequestTimeouts
-from ._requests import Requests
+from ._requests import ReadLevel, Requests
 
 _PARENT: Final = struct.Struct(">16sQB")
 """A trace id, a span id and flags."""
+
+_LEFT_OUT: Final = Status(StatusCode.ERROR, "no result in its batch, so the call is repeated alone")
+
+_batched: Final = ContextVar[Collection[int]]("trioraft.batched", default=())
+"""The numbers of the queries for which the current task reads, if they came as a batch."""
 
 
 class TracedToken:
     """Wraps a token and ends the spans of its calls when the result arrives."""
 
-    __slots__ = ("_token", "begun", "spans")
+    __slots__ = ("_numbers", "_token", "begun", "spans")
 
-    def __init__(self, token: Token, *spans: Span) -> None:
-        self._token, self.begun, self.spans = token, token.begun, spans
+    def __init__(self, token: Token, *spans: Span, numbers: Collection[int] = ()) -> None:
+        """
+        Args:
+            numbers: the keys of the calls' results, if the request is a batch.
+        """
+        self._token, self.begun, self.spans, self._numbers = token, token.begun, spans, numbers
 
     @property
     def on_leave(self) -> Callable[[], None] | None:
@@ -57,6 +69,10 @@ class TracedToken:
         when_left(self._token, callback)
 
     def succeed(self, result: Any) -> None:
+        if type(result) is dict:
+            for number, span in zip(self._numbers, self.spans, strict=False):
+                if number not in result:
+                    span.set_status(_LEFT_OUT)
         self.end()
         self._token.succeed(result)
 
@@ -128,25 +144,39 @@ class TracedRequests(Requests):
         super().__init__(shared, leadership, patience)
         self._tracing, self._group_id = tracing, shared.key.group_id
 
+    async def read(self, query: Any, level: ReadLevel) -> Any:
+        match query:
+            case [name, {"calls": calls}] if name == BATCH and is_valid_batch(calls):
+                before = _batched.set(calls if self._applier.level >= BATCH_LEVEL else ())
+                try:
+                    return await super().read(query, level)
+                finally:
+                    _batched.reset(before)
+        return await super().read(query, level)
+
+    async def _ask_read(self, kind: RequestKind, payload: bytes, begun: float) -> Any:
+        """Send a batch's request for a read index alone, since it may have the most spans."""
+        return await (self.ask if _batched.get() else super()._ask_read)(kind, payload, begun)
+
     def hand_over(
         self, kind: RequestKind, payload: bytes, token: Token, *, forwarded: bool = False
     ) -> None:
         if not forwarded:
             begin = partial(self._tracing.begin, kind.name.lower(), self._group_id)
-            contexts = contexts_of(token)
+            contexts, numbers = contexts_of(token), self._numbers_in(kind, payload)
             # The payload decides, because the client service drops invalid calls from it. A request
             # for a read index has none, and stands for all its callers.
-            numbers = self._numbers_in(kind, payload) or contexts or [0]
-            spans = (contexts[each].run(begin) if contexts else begin() for each in numbers)
-            token = TracedToken(token, *spans)
+            calls = numbers or contexts or _batched.get() or [0]
+            spans = (contexts[each].run(begin) if contexts else begin() for each in calls)
+            token = TracedToken(token, *spans, numbers=numbers)
         super().hand_over(kind, payload, token, forwarded=forwarded)
 
     def _put(self, kind: RequestKind, payload: bytes, token: Token) -> None:
         begin = partial(self._tracing.begin, f"lead {kind.name.lower()}", self._group_id)
-        if type(token) is TracedToken:
-            traced = TracedToken(token, *map(begin, token.spans))
-        else:  # from a node without a tracer
-            traced = TracedToken(token, *(begin() for _ in self._numbers_in(kind, payload) or [0]))
+        numbers = self._numbers_in(kind, payload)
+        # A node without a tracer sends no parents.
+        parents = token.spans if type(token) is TracedToken else [None] * (len(numbers) or 1)
+        traced = TracedToken(token, *map(begin, parents), numbers=numbers)
         try:
             super()._put(kind, payload, traced)
         except Exception as error:
@@ -165,14 +195,14 @@ class TracedRequests(Requests):
             for (entry, part), span in zip(parts, spans, strict=True)
         ]
 
-    def _numbers_in(self, kind: RequestKind, payload: bytes) -> Collection[int] | None:
-        """Return the numbers of a batch's calls, or None for any other request."""
+    def _numbers_in(self, kind: RequestKind, payload: bytes) -> Collection[int]:
+        """Return the numbers of a batch's calls. Any other request has none."""
         # NB: below this level, the leader may be a node that rejects several trace parents.
         if self._applier.level < BATCH_LEVEL:
-            return None
+            return ()
         if kind is RequestKind.SESSION and payload and is_batch(payload):
-            return decode_batch(command_of(payload) or b"")
-        return decode_queries(payload) if kind is RequestKind.QUERY else None
+            return [*(decode_batch(command_of(payload) or b"") or ())]
+        return [*(decode_queries(payload) or ())] if kind is RequestKind.QUERY else ()
 
 
 class Stages:
