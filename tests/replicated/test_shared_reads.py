@@ -7,6 +7,7 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.manager.cluster import eventually
 from trioraft import BusyError, GroupConfig, QueryFailedError, command, query
 from trioraft.client._group import RemoteGroup
 from trioraft.replicated import _batches, calls_of
@@ -167,6 +168,25 @@ async def test_a_resent_read_keeps_its_timeout(monkeypatch):
                 token.fail(lost)
             await trio.testing.wait_all_tasks_blocked()
             assert [token.begun for token in tokens] == [begun] * (2 + 4)
+            nursery.cancel_scope.cancel()
+        monkeypatch.undo()
+
+
+async def test_a_read_that_waited_for_a_leader_keeps_its_timeout(monkeypatch):
+    async with running(Pot) as cluster:
+        await (pot := caller_of(cluster, "follower")).add()
+        requests, tokens = calls_of(pot).group._driver.requests, []
+        monkeypatch.setattr(requests, "hand_over", lambda *a: tokens.append(a[2]))
+        await cluster.crash(cluster.leader)
+        await eventually(lambda: requests._leadership.believed is None)
+        async with trio.open_nursery() as nursery:
+            begun = trio.current_time()
+            for _ in range(4):
+                nursery.start_soon(requests.read, ["follower", {}], "follower")
+            await eventually(lambda: bool(tokens))
+            await trio.testing.wait_all_tasks_blocked()
+            assert trio.current_time() > begun
+            assert [token.begun for token in tokens] == [begun] * 4
             nursery.cancel_scope.cancel()
         monkeypatch.undo()
 

@@ -446,7 +446,9 @@ class Requests:
         """
         self._reads += 1
         try:
-            is_shared = self._reads > 1 and self._leadership.leader != self._host.node_id
+            # After a wait for a leader, a batch would start the read's timeout again.
+            node_id = self._host.node_id
+            is_shared = self._reads > 1 and self._leadership.believed not in (None, node_id)
             if not (is_shared and self.batch_bytes()):
                 return await self.ask(kind, payload, begun)
             self._batchers = self._batchers or {
