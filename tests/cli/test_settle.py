@@ -13,7 +13,7 @@ from tests.manager.cluster import Cluster, address_of
 from tests.manager.service.test_service import Nothing
 from trioraft import command, step
 from trioraft.cli._connect import Nodes
-from trioraft.cli._doubts import Member, Survey, Transaction
+from trioraft.cli._doubts import ExchangeInspector, Member, Transaction
 from trioraft.cli._settle import _transaction_objection
 from trioraft.client import connect_node
 from trioraft.group import driver_of
@@ -269,7 +269,7 @@ async def test_ordinary_traffic_is_not_in_doubt(virtual_time):
         nodes.addresses = addresses
         nodes._opened.update(opened)
         for _ in range(8):
-            survey = Survey(nodes, 5)
+            survey = ExchangeInspector(nodes, 5)
             await survey.begin()
             assert (await survey.transactions(), await survey.channels()) == ([], [])
             assert (survey.missed, survey.unread) == ({}, {})

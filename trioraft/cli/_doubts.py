@@ -70,8 +70,8 @@ class Channel:
     error: str | None
 
 
-class Survey:
-    """One command's view of the cluster."""
+class ExchangeInspector:
+    """One command's access to the transactions, channels and dead letters of all groups."""
 
     def __init__(self, cluster: Nodes, timeout: float) -> None:
         self._cluster, self._timeout = cluster, timeout

@@ -15,7 +15,7 @@ from .._errors import ConfigError
 from ..client import DeadLetter, GroupLetters, describe_started, letters_of
 from ._client import bounded
 from ._connect import Report, open_cluster, open_nodes
-from ._doubts import Survey
+from ._doubts import ExchangeInspector
 from ._output import EXIT_OK, EXIT_PROBLEM, counted, finish, listed, print_stderr
 from ._pending import describe_letters, label
 from ._values import to_json
@@ -47,15 +47,18 @@ async def run(options: Namespace) -> int:
 
 async def _list_groups(options: Namespace) -> int:
     async with open_nodes(options) as cluster:
-        survey = Survey(cluster, options.timeout)
-        await survey.begin()
+        inspector = ExchangeInspector(cluster, options.timeout)
+        await inspector.begin()
     keys = "group", "name", "dead_letters", "dropped"
-    rows = [{key: row[key] for key in keys} for row in survey.rows if row.get("dead_letters")]
+    rows = [{key: row[key] for key in keys} for row in inspector.rows if row.get("dead_letters")]
     lines = [f"{label(row['group'], row['name'])}: {describe_letters(row)}" for row in rows] or [
-        "there are no dead letters" + " in the groups that were examined" * (not survey.is_complete)
+        "there are no dead letters"
+        + " in the groups that were examined" * (not inspector.is_complete)
     ]
-    code = EXIT_OK if survey.is_complete and not rows else EXIT_PROBLEM
-    return finish(options, {"groups": rows, **survey.gaps()}, [*lines, *survey.gap_lines()], code)
+    code = EXIT_OK if inspector.is_complete and not rows else EXIT_PROBLEM
+    return finish(
+        options, {"groups": rows, **inspector.gaps()}, [*lines, *inspector.gap_lines()], code
+    )
 
 
 async def _list_letters(options: Namespace, letters: GroupLetters) -> int:

@@ -61,7 +61,7 @@ from ._output import (
     progress,
 )
 from ._recovery._plan import GroupPlan, Plan, make_plan, members_of
-from ._recovery._survey import Survey, read_survey, survey_of, write_survey
+from ._recovery._survey import NodeSurvey, read_survey, survey_of, write_survey
 from ._recovery._text import groups_document, next_steps, plan_lines, warnings
 
 PROBE_TIMEOUT: Final = 3.0
@@ -79,7 +79,7 @@ class Local:
 
     report: DirectoryReport
     stored: StoredDirectory | None
-    survey: Survey
+    survey: NodeSurvey
 
 
 async def run(options: Namespace) -> int:
@@ -260,7 +260,7 @@ async def _inspect(paths: Sequence[str], *, force: bool) -> dict[NodeId, Local]:
     return found
 
 
-async def _surveys(here: Mapping[NodeId, Local], files: Sequence[str]) -> dict[NodeId, Survey]:
+async def _surveys(here: Mapping[NodeId, Local], files: Sequence[str]) -> dict[NodeId, NodeSurvey]:
     """Return the surveys to plan from: those in the files if there are any, so that the plan is the
     same on every host and in every run.
 
@@ -269,7 +269,7 @@ async def _surveys(here: Mapping[NodeId, Local], files: Sequence[str]) -> dict[N
     """
     if not files:
         return {node_id: local.survey for node_id, local in here.items()}
-    surveys, cluster_id = dict[NodeId, Survey](), next(iter(here.values())).survey.cluster_id
+    surveys, cluster_id = dict[NodeId, NodeSurvey](), next(iter(here.values())).survey.cluster_id
     for path in files:
         survey = await read_survey(path)
         if survey.cluster_id != cluster_id:

@@ -13,7 +13,7 @@ import attrs
 from .._errors import ConfigError
 from ._client import bounded
 from ._connect import Report, open_nodes
-from ._doubts import DECISIONS, Channel, Member, Survey, Transaction
+from ._doubts import DECISIONS, Channel, ExchangeInspector, Member, Transaction
 from ._output import EXIT_OK, EXIT_PROBLEM, RefusedError, counted, finish, listed, print_line
 from ._pending import label
 
@@ -158,28 +158,30 @@ def _lines(found: Transaction | Channel, only: str | None = None) -> Iterator[st
 
 async def list_doubts(options: Namespace) -> int:
     async with open_nodes(options) as cluster:
-        survey = Survey(cluster, options.timeout)
-        await survey.begin()
-        transactions, channels = await survey.transactions(), await survey.channels()
+        inspector = ExchangeInspector(cluster, options.timeout)
+        await inspector.begin()
+        transactions, channels = await inspector.transactions(), await inspector.channels()
     found: list[Transaction | Channel] = [*transactions, *channels]
     document = {
         "transactions": [*map(_document, transactions)],
         "channels": [*map(_document, channels)],
-        **survey.gaps(),
+        **inspector.gaps(),
     }
     lines = [line for each in found for line in _lines(each)] or [
-        "nothing is in doubt" + " in the groups that were examined" * (not survey.is_complete)
+        "nothing is in doubt" + " in the groups that were examined" * (not inspector.is_complete)
     ]
-    code = EXIT_OK if survey.is_complete and not found else EXIT_PROBLEM
-    return finish(options, document, [*lines, *survey.gap_lines()], code)
+    code = EXIT_OK if inspector.is_complete and not found else EXIT_PROBLEM
+    return finish(options, document, [*lines, *inspector.gap_lines()], code)
 
 
 async def settle(options: Namespace) -> int:
     action, is_transaction = options.action, options.action in _OPPOSITE
     async with open_nodes(options) as cluster:
-        survey = Survey(cluster, options.timeout)
-        await survey.begin()
-        matches = await (survey.transactions if is_transaction else survey.channels)(options.id)
+        inspector = ExchangeInspector(cluster, options.timeout)
+        await inspector.begin()
+        matches = await (inspector.transactions if is_transaction else inspector.channels)(
+            options.id
+        )
         if not matches:
             kind = "transaction" if is_transaction else "channel"
             raise ConfigError(
@@ -187,7 +189,7 @@ async def settle(options: Namespace) -> int:
             )
         found = matches[0]
         if not options.json:
-            for line in (*_lines(found, action), *survey.gap_lines()):
+            for line in (*_lines(found, action), *inspector.gap_lines()):
                 print_line(line)
         choice = _choices(found)[action]
         if choice["objection"] and not options.force:
@@ -195,19 +197,19 @@ async def settle(options: Namespace) -> int:
         if not options.yes:
             raise RefusedError(f"nothing was changed: pass --yes. This {choice['risk']}")
         if isinstance(found, Channel):
-            result, text = await _close(survey, found, action, options.timeout)
+            result, text = await _close(inspector, found, action, options.timeout)
         else:
-            result, text = await _decide(survey, found, action, options.timeout)
-    return finish(options, {"id": found.id, "action": action, **result, **survey.gaps()}, [text])
+            result, text = await _decide(inspector, found, action, options.timeout)
+    return finish(options, {"id": found.id, "action": action, **result, **inspector.gaps()}, [text])
 
 
 async def _decide(
-    survey: Survey, found: Transaction, action: str, seconds: float
+    inspector: ExchangeInspector, found: Transaction, action: str, seconds: float
 ) -> tuple[Report, str]:
     settled = list[Member]()
     for each in found.locked:
         with bounded(seconds, is_write=True):
-            if await survey.change("settle", each.group, int(found.id, 16), action == "commit"):
+            if await inspector.change("settle", each.group, int(found.id, 16), action == "commit"):
                 settled.append(each)
     done = "committed" if action == "commit" else "aborted"
     text = f"{done} in {_labels(settled)}" if settled else "nothing was changed"
@@ -216,9 +218,11 @@ async def _decide(
     return {"groups": [each.group for each in settled]}, text
 
 
-async def _close(survey: Survey, found: Channel, action: str, seconds: float) -> tuple[Report, str]:
+async def _close(
+    inspector: ExchangeInspector, found: Channel, action: str, seconds: float
+) -> tuple[Report, str]:
     with bounded(seconds, is_write=True):
-        count = await survey.change(
+        count = await inspector.change(
             "close-channel", found.group, found.key, found.birth, action == "resend"
         )
     done = "queued again" if action == "resend" else "failed"

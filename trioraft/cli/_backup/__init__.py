@@ -1,7 +1,7 @@
 """``trioraft backup`` and ``trioraft restore``. `wire._backup_file` defines the file format.
 
 - `_commands`: the two commands and their output.
-- `_back_up`: decides which groups a backup needs. `_survey` finds them on the nodes, `_copier`
+- `_back_up`: decides which groups a backup needs. `_inventory` finds them on the nodes, `_copier`
   copies them, and `_part_file` writes the file.
 - `_cut`: copies the groups that exchange messages as a consistent cut.
 - `_contents`: verifies files, and determines what they contain and lack together.

@@ -36,8 +36,8 @@ from .._names import ids_of
 from .._output import nodes
 from ._copier import Copier, FetchedDirectory
 from ._cut import Cut, CutError
+from ._inventory import GroupInventory
 from ._part_file import PartFile
-from ._survey import Survey
 
 _OPEN_ROUNDS: Final = 3
 """The number of rounds that accept new groups."""
@@ -97,14 +97,14 @@ async def back_up(
     *Cancellation:* as after an error, the partial file is kept, and the next run resumes it.
     """
     async with open_tasks() as connections:
-        survey = Survey(first, dial, connections)
-        await _refresh(survey)
-        chosen = await _resolve(survey, groups)
+        inventory = GroupInventory(first, dial, connections)
+        await _refresh(inventory)
+        chosen = await _resolve(inventory, groups)
         file = await PartFile.open(path)
         try:
             scope = "chosen" if chosen else "node" if dial is None else "cluster"
-            copier = Copier(survey, file, stale=stale, scope=scope)
-            run = _Run(survey, copier, chosen, stale, dial is None)
+            copier = Copier(inventory, file, stale=stale, scope=scope)
+            run = _Run(inventory, copier, chosen, stale, dial is None)
             await run.copy_all(patience)
             if copier.defers:
                 await run.copy_cut(patience)
@@ -126,40 +126,40 @@ async def back_up(
     return outcome
 
 
-async def _refresh(survey: Survey) -> None:
-    await survey.refresh()
-    if not survey.connections:
-        raise survey.failures[survey.first.node_id]
+async def _refresh(inventory: GroupInventory) -> None:
+    await inventory.refresh()
+    if not inventory.connections:
+        raise inventory.failures[inventory.first.node_id]
 
 
-def _names(survey: Survey) -> dict[GroupId, str]:
+def _names(inventory: GroupInventory) -> dict[GroupId, str]:
     return {
         group_id: row["name"]
-        for group_id, rows in survey.replicas.items()
+        for group_id, rows in inventory.replicas.items()
         for row in rows.values()
         if "name" in row
     }
 
 
-async def _resolve(survey: Survey, groups: Sequence[GroupId | str]) -> set[GroupId]:
+async def _resolve(inventory: GroupInventory, groups: Sequence[GroupId | str]) -> set[GroupId]:
     """Return the ids of the groups that the user chose."""
-    if survey.denial is not None and not groups:
-        raise survey.denial
-    names = {name: group_id for group_id, name in _names(survey).items()}
+    if inventory.denial is not None and not groups:
+        raise inventory.denial
+    names = {name: group_id for group_id, name in _names(inventory).items()}
     for name in groups:
         if isinstance(name, str) and name not in names and name != "directory":
             with suppress(GroupNotFoundError, ConfigError):  # `ids_of` lists the choices
-                connection = next(iter(survey.connections.values()))
+                connection = next(iter(inventory.connections.values()))
                 names[name] = (await connection.call("find-group", name))["id"]
-    where = f"the groups of {nodes(survey.connections)}"
+    where = f"the groups of {nodes(inventory.connections)}"
     chosen = {*ids_of(groups, names, where)}
     for group_id in chosen:
         if group_id in groups and not (
-            survey.replicas.get(group_id) or survey.denial or survey.failures
+            inventory.replicas.get(group_id) or inventory.denial or inventory.failures
         ):
             raise GroupNotFoundError(
-                f"group {group_id} is not on {nodes(survey.connections)}: run `trioraft groups` to"
-                " list the groups"
+                f"group {group_id} is not on {nodes(inventory.connections)}: run `trioraft groups`"
+                " to list the groups"
             )
     return chosen
 
@@ -173,9 +173,14 @@ class _Run:
     """
 
     def __init__(
-        self, survey: Survey, copier: Copier, chosen: set[GroupId], stale: bool, is_local: bool
+        self,
+        inventory: GroupInventory,
+        copier: Copier,
+        chosen: set[GroupId],
+        stale: bool,
+        is_local: bool,
     ) -> None:
-        self._survey, self._copier, self._chosen = survey, copier, chosen
+        self._inventory, self._copier, self._chosen = inventory, copier, chosen
         self._stale, self._is_local = stale, is_local
         self._found = {*chosen}
         """The groups to copy besides those that the directory lists."""
@@ -195,17 +200,17 @@ class _Run:
         self._cut_error: RaftError | None = None
 
     async def copy_all(self, patience: float) -> None:
-        survey, copier = self._survey, self._copier
+        inventory, copier = self._inventory, self._copier
         deadline = trio.current_time() + patience
         for number in count(1):
             is_open = number <= _OPEN_ROUNDS
             if not self._chosen:
                 self._note_replicas(is_open=is_open)
-            self._names |= _names(survey)
+            self._names |= _names(inventory)
             if DIRECTORY in self._found:
                 await self._read_directory(is_open=is_open)
             if copier.defers:
-                copier.deferred |= survey.exchanging() & self._wanted()
+                copier.deferred |= inventory.exchanging() & self._wanted()
             lacking = self._lacking() - copier.deferred
             pending = {each for each in lacking if not copier.is_hopeless(each)}
             if not pending and (number > 1 or self._chosen):
@@ -222,7 +227,7 @@ class _Run:
                 await trio.sleep(_PAUSE)
             elif pending and not early and number > 1:
                 return
-            await _refresh(survey)
+            await _refresh(inventory)
 
     async def copy_cut(self, patience: float) -> None:
         """Copy the groups with an exchange. If no cut succeeds, copy them one by one."""
@@ -231,13 +236,13 @@ class _Run:
         members = (copier.deferred | resumed) - self._deleted
         if not members:
             return
-        cut = Cut(self._survey, copier, members, self._lacking() - members, self._find_gone)
+        cut = Cut(self._inventory, copier, members, self._lacking() - members, self._find_gone)
         try:
             await cut.make(patience)
         except CutError as error:
             self._cut_error, copier.defers = error, False
             await copier.discard(cut.members)
-            await _refresh(self._survey)
+            await _refresh(self._inventory)
             await copier.copy(cut.members)
         self._is_cut = self._cut_error is None
         self.created -= cut.members
@@ -250,12 +255,15 @@ class _Run:
         Raises:
             CutError: the directory is needed, and unavailable.
         """
-        survey, copier = self._survey, self._copier
-        known, before = self._wanted() | copier.copies.keys() | copier.deferred, {*survey.replicas}
-        await _refresh(survey)
-        absent = group_ids - before - survey.replicas.keys()
-        if survey.failures:  # a node that was never listed makes the backup incomplete anyway
-            absent = absent - known if survey.listed.isdisjoint(survey.failures) else set()
+        inventory, copier = self._inventory, self._copier
+        known, before = (
+            self._wanted() | copier.copies.keys() | copier.deferred,
+            {*inventory.replicas},
+        )
+        await _refresh(inventory)
+        absent = group_ids - before - inventory.replicas.keys()
+        if inventory.failures:  # a node that was never listed makes the backup incomplete anyway
+            absent = absent - known if inventory.listed.isdisjoint(inventory.failures) else set()
         gone = absent
         if self._directory is not None and not self._is_doubtful():
             named = {each for each in group_ids - self._found if each in PLACED_IDS}
@@ -271,24 +279,24 @@ class _Run:
         return gone
 
     def _note_replicas(self, *, is_open: bool) -> None:
-        """Take new and removed groups from the latest survey."""
-        survey, directory = self._survey, self._directory
-        for group_id, rows in survey.replicas.items():
+        """Take new and removed groups from the latest inventory."""
+        inventory, directory = self._inventory, self._directory
+        for group_id, rows in inventory.replicas.items():
             is_unlisted = group_id <= DIRECTORY or group_id not in PLACED_IDS or self._is_local
             is_stray = directory is not None and directory.state.is_stray(group_id)
             # A node that responds late may hold groups that are not new.
             is_late = not rows.keys() <= self._listed
             if is_open or is_late:
                 (self._found if is_unlisted or is_stray else self._seen).add(group_id)
-        self._listed = {*survey.listed}
-        absent = self._found - survey.replicas.keys() - {DIRECTORY}
-        if not survey.failures:
+        self._listed = {*inventory.listed}
+        absent = self._found - inventory.replicas.keys() - {DIRECTORY}
+        if not inventory.failures:
             gone = (absent & self._absent) - self._copier.copies.keys()
             if self._is_local:  # it may have moved, and a restore must take another node's copy
                 self._found -= gone
             else:
                 self._deleted |= gone
-        self._absent = set() if survey.failures else absent
+        self._absent = set() if inventory.failures else absent
 
     async def _read_directory(self, *, is_open: bool) -> None:
         copier, kept = self._copier, self._directory
@@ -325,7 +333,7 @@ class _Run:
 
     async def conclude(self) -> Outcome:
         """Write the directory, and determine what the backup lacks."""
-        survey, copier, directory = self._survey, self._copier, self._directory
+        inventory, copier, directory = self._inventory, self._copier, self._directory
         missing = {group_id: copier.reason(group_id) for group_id in sorted(self._lacking())}
         if directory is not None:
             await copier.store_directory(directory)
@@ -333,18 +341,18 @@ class _Run:
                 named = {each for each in copier.copies if each in PLACED_IDS}
                 self._deleted |= named - self._found - directory.state.groups.keys()
         if not copier.copies:
-            none = GroupNotFoundError(f"there is no group to back up on {nodes(survey.listed)}")
+            none = GroupNotFoundError(f"there is no group to back up on {nodes(inventory.listed)}")
             raise next(iter(missing.values()), none)
         for group_id in copier.copies.keys() - self._deleted:
-            if leaders := survey.separate_groups(group_id):
+            if leaders := inventory.separate_groups(group_id):
                 missing[group_id] = RaftError(
                     f"{nodes(leaders)} lead separate groups with this id, and a file holds only"
                     " one: back up each node with --local"
                 )
         unreachable = {
             node_id: error
-            for node_id, error in sorted(survey.failures.items())
-            if node_id not in survey.listed and not self._chosen
+            for node_id, error in sorted(inventory.failures.items())
+            if node_id not in inventory.listed and not self._chosen
         }
         copies = [copy for each, copy in sorted(copier.copies.items()) if each not in self._deleted]
         deleted = sorted(self._deleted)

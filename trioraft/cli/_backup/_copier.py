@@ -26,8 +26,8 @@ from ...client import Connection
 from ...manager import DIRECTORY, DirectoryCopy
 from ...wire import BackupHead, GroupCopy, SnapshotBytesError, decode_value
 from .._output import progress, size
+from ._inventory import GroupInventory
 from ._part_file import PIECE_BYTES, PartFile
-from ._survey import Survey
 
 _STAGGER: Final = 0.25
 """Seconds after which the next group is requested, although a node has not responded yet. Without
@@ -91,8 +91,10 @@ class _FatalError(Exception):
 class Copier:
     """Copies groups, and records the outcome for each."""
 
-    def __init__(self, survey: Survey, file: PartFile, *, stale: bool, scope: str) -> None:
-        self._survey, self._file, self._stale = survey, file, stale
+    def __init__(
+        self, inventory: GroupInventory, file: PartFile, *, stale: bool, scope: str
+    ) -> None:
+        self._inventory, self._file, self._stale = inventory, file, stale
         self._scope = scope
         self._writing = trio.Lock()
         self._was_small = False
@@ -110,7 +112,7 @@ class Copier:
 
     def is_hopeless(self, group_id: GroupId) -> bool:
         """Return whether every reachable replica has failed permanently."""
-        sources = self._survey.sources(group_id)
+        sources = self._inventory.sources(group_id)
         return bool(sources) and self._unable[group_id].issuperset(sources)
 
     async def copy(self, group_ids: Iterable[GroupId]) -> None:
@@ -175,7 +177,7 @@ class Copier:
             nonlocal found
             found = connection.node_id, await connection.call(method, group_id, *more)
 
-        await self._try(group_id, self._survey.sources(group_id), request)
+        await self._try(group_id, self._inventory.sources(group_id), request)
         return found
 
     def reason(self, group_id: GroupId) -> RaftError:
@@ -246,9 +248,9 @@ class Copier:
         *,
         resumes: bool = False,
     ) -> None:
-        sources = self._survey.sources(group_id)
+        sources = self._inventory.sources(group_id)
         if stale:  # no read barrier makes up for a replica that lags
-            rows = self._survey.replicas.get(group_id, {})
+            rows = self._inventory.replicas.get(group_id, {})
             sources.sort(key=lambda node_id: -rows.get(node_id, {}).get("applied_index", 0))
         begun = self._file.begun if resumes else None
 
@@ -268,7 +270,7 @@ class Copier:
     ) -> bool:
         """Send a request to one node after the other, and return whether one has served it."""
         for node_id in sources:
-            connection = self._survey.connections.get(node_id)
+            connection = self._inventory.connections.get(node_id)
             if connection is None or node_id in self._unable[group_id]:
                 continue
             try:
@@ -310,7 +312,7 @@ class Copier:
             name = head.get("class", "")
             copy = GroupCopy(key, at, head["size"], at, index, term, name, has_exchange)
             source = BackupHead(
-                head["cluster"], self._survey.first.node_id, head["time"], self._scope
+                head["cluster"], self._inventory.first.node_id, head["time"], self._scope
             )
             await take(_Offer(source, copy, head["offset"], pieces))
 

@@ -31,7 +31,7 @@ from ..._tasks import open_tasks
 from ..._types import GroupId, NodeId
 from .._output import progress
 from ._copier import Copier, Pin
-from ._survey import Survey
+from ._inventory import GroupInventory
 
 ATTEMPTS: Final = 5
 _HOPS_MAX: Final = 20
@@ -66,18 +66,18 @@ class Cut:
     Args:
         members: the groups that are known to have an exchange.
         ignored: the groups that the backup lacks anyway.
-        find_gone: surveys the cluster again, and returns which of some groups no longer exist.
+        find_gone: refreshes the inventory, and returns which of some groups no longer exist.
     """
 
     def __init__(
         self,
-        survey: Survey,
+        inventory: GroupInventory,
         copier: Copier,
         members: set[GroupId],
         ignored: set[GroupId],
         find_gone: Callable[[set[GroupId]], Awaitable[set[GroupId]]],
     ) -> None:
-        self._survey, self._copier, self._find_gone = survey, copier, find_gone
+        self._inventory, self._copier, self._find_gone = inventory, copier, find_gone
         self.members, self._ignored = {*members}, {*ignored}
         self._unavailable = set[GroupId]()
         """The members that the current attempt does without."""
@@ -114,7 +114,7 @@ class Cut:
     async def _admit(self, group_ids: set[GroupId]) -> None:
         candidates = self.members | group_ids
         gone = await self._find_gone(candidates)
-        outdated = self._survey.exchanging() & self._copier.copies.keys()
+        outdated = self._inventory.exchanging() & self._copier.copies.keys()
         self.members = (candidates | outdated) - gone - self._ignored
         self._ignored |= gone
 
@@ -207,11 +207,11 @@ class Cut:
 
     async def _keep_pins(self, backup: int, *, keep: bool) -> None:
         async def call(node_id: NodeId) -> None:
-            if (connection := self._survey.connections.get(node_id)) is not None:
+            if (connection := self._inventory.connections.get(node_id)) is not None:
                 with suppress(RaftError):  # if that node had pins, the copy fails
                     await connection.call("backup-keep", backup, keep)
 
-        await _for_each(self._survey.connections, call, _AT_ONCE)
+        await _for_each(self._inventory.connections, call, _AT_ONCE)
 
 
 async def _for_each(

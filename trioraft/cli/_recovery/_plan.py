@@ -26,7 +26,7 @@ from ..._types import DIRECTORY, PLACED_IDS, EntryId, GroupId, GroupKey, Index, 
 from ...core import has_quorum
 from ...manager import Listing, Whereabouts
 from .._output import RefusedError, nodes
-from ._survey import Replica, Survey
+from ._survey import NodeSurvey, Replica
 
 Verdict: TypeAlias = Literal["recover", "done", "alive", "damaged", "missing", "deleted"]
 Replicas: TypeAlias = Mapping[NodeId, Replica]
@@ -63,7 +63,7 @@ class GroupPlan:
 class Plan:
     """The decisions for all groups."""
 
-    surveys: Mapping[NodeId, Survey]
+    surveys: Mapping[NodeId, NodeSurvey]
     answering: Mapping[NodeId, str]
     groups: list[GroupPlan]
     listing: Listing
@@ -99,7 +99,7 @@ class Plan:
         return sorted(members - self.survivors())
 
 
-def members_of(surveys: Collection[Survey]) -> set[NodeId]:
+def members_of(surveys: Collection[NodeSurvey]) -> set[NodeId]:
     """Return every node that some replica lists as a member."""
     return {
         member
@@ -110,7 +110,7 @@ def members_of(surveys: Collection[Survey]) -> set[NodeId]:
 
 
 def make_plan(
-    surveys: Mapping[NodeId, Survey],
+    surveys: Mapping[NodeId, NodeSurvey],
     answering: Mapping[NodeId, str],
     home: NodeId | None,
     chosen: Collection[GroupId],

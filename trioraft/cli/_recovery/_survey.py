@@ -41,7 +41,7 @@ class Replica:
 
 
 @attrs.frozen
-class Survey:
+class NodeSurvey:
     """One node's replicas."""
 
     cluster_id: str
@@ -55,9 +55,9 @@ class Survey:
     """The contents of the node's replica of the group directory, if that is readable."""
 
 
-def survey_of(report: DirectoryReport, node: NodeRecord, listing: Listing | None) -> Survey:
+def survey_of(report: DirectoryReport, node: NodeRecord, listing: Listing | None) -> NodeSurvey:
     peers = report.peers.values()
-    return Survey(
+    return NodeSurvey(
         node.cluster_id,
         node.node_id,
         node.store_id,
@@ -82,7 +82,7 @@ def _replica_of(group: GroupReport) -> Replica:
     return Replica(key, state, record.class_name, record.me.replica, last, commit, configuration)
 
 
-async def write_survey(survey: Survey, path: str) -> None:
+async def write_survey(survey: NodeSurvey, path: str) -> None:
     """Write a survey to a file, which may replace only another survey.
 
     Raises:
@@ -103,7 +103,7 @@ async def write_survey(survey: Survey, path: str) -> None:
         raise ConfigError(f"cannot write {path}: {error.strerror}") from None
 
 
-async def read_survey(path: str) -> Survey:
+async def read_survey(path: str) -> NodeSurvey:
     """Read a file from `write_survey`.
 
     Raises:
@@ -115,7 +115,7 @@ async def read_survey(path: str) -> Survey:
             raise ValueError(head)
         document = json.loads(body)
         replicas, listing = map(_decode, document["replicas"]), document["listing"]
-        return Survey(
+        return NodeSurvey(
             document["cluster_id"],
             document["node_id"],
             document["store_id"],

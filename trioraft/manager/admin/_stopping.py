@@ -21,7 +21,7 @@ from ..._errors import ConfigError, name_nodes, repr_of
 from ..._types import DIRECTORY, GroupId, Index, NodeId
 from ...observe import with_names
 from .._parts import NodeParts
-from ._survey import PAGE_SIZE, Group, State, Survey, survey
+from ._survey import PAGE_SIZE, Group, ReplicaSurvey, State, survey
 
 _LISTED: Final = 100
 """The maximum number of groups in each list of a report."""
@@ -69,12 +69,12 @@ async def ok_to_stop(parts: NodeParts, node_id: NodeId) -> dict[str, Any]:
     return {"node": node_id, "answer": answer, "text": text, "counts": counts, **findings.lists}
 
 
-def _has_closed_replica(found: Survey, group_id: GroupId) -> bool:
+def _has_closed_replica(found: ReplicaSurvey, group_id: GroupId) -> bool:
     return any(each.state == State.CLOSED for each in found.replicas[group_id].values())
 
 
 async def _examine(
-    parts: NodeParts, found: Survey, node_id: NodeId, marks: Mapping[GroupId, Index]
+    parts: NodeParts, found: ReplicaSurvey, node_id: NodeId, marks: Mapping[GroupId, Index]
 ) -> _Findings:
     findings, absent = _Findings(), found.down | found.silent.keys()
     for number, group_id in enumerate(sorted(found.replicas)):
@@ -138,7 +138,9 @@ def _mark_of(group: Group) -> Index:
     )
 
 
-def _why_not_counted(found: Survey, group: Group, node_id: NodeId, mark: Index) -> str | None:
+def _why_not_counted(
+    found: ReplicaSurvey, group: Group, node_id: NodeId, mark: Index
+) -> str | None:
     if node_id in found.down:
         return f"node {node_id} is unreachable"
     if node_id in found.silent:
@@ -158,7 +160,7 @@ def _why_not_counted(found: Survey, group: Group, node_id: NodeId, mark: Index) 
     return None
 
 
-def _conclude(found: Survey, node_id: NodeId, findings: _Findings) -> tuple[str, str]:
+def _conclude(found: ReplicaSurvey, node_id: NodeId, findings: _Findings) -> tuple[str, str]:
     """Return the answer, and a sentence that gives the reason."""
     for kind, answer, verb in (("would_lose", "no", "would"), ("unknown", "unknown", "may")):
         if count := findings.counts[kind]:

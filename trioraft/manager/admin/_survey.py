@@ -43,7 +43,7 @@ class State(enum.IntEnum):
     DIVERGED = 5
     """Its state machine is halted. It still votes and stores the log."""
     REMOVED = 6
-    """Only its tombstone is left. A `Survey` omits it."""
+    """Only its tombstone is left. A `ReplicaSurvey` omits it."""
 
 
 class Replica(NamedTuple):
@@ -79,7 +79,7 @@ class Group:
 
 
 @attrs.define
-class Survey:
+class ReplicaSurvey:
     """What the nodes have reported."""
 
     replicas: defaultdict[GroupId, dict[NodeId, Replica]] = attrs.Factory(lambda: defaultdict(dict))
@@ -102,9 +102,9 @@ class Survey:
 
 async def survey(
     parts: NodeParts, *, only: Collection[GroupId] | None = None, opened: Collection[GroupId] = ()
-) -> Survey:
+) -> ReplicaSurvey:
     """Collect the replicas of all groups, or of those in `only`. The nodes open `opened` first."""
-    found = Survey()
+    found = ReplicaSurvey()
     arguments = None if only is None else sorted(only), sorted(opened)
 
     async def collect(node_id: NodeId, fetch: Any) -> None:

@@ -15,7 +15,7 @@ import trio
 from ..._errors import name_nodes
 from ..._types import GroupId, NodeId
 from .._parts import NodeParts
-from ..admin._survey import Group, State, Survey, survey
+from ..admin._survey import Group, ReplicaSurvey, State, survey
 
 _SURVEYS_MAX: Final = 4
 
@@ -48,7 +48,7 @@ async def check_health(parts: NodeParts, group_ids: Collection[GroupId]) -> dict
 
 
 def _judge(
-    parts: NodeParts, found: Survey, group_id: GroupId, targets: dict[GroupId, int]
+    parts: NodeParts, found: ReplicaSurvey, group_id: GroupId, targets: dict[GroupId, int]
 ) -> Health:
     group, absent = found.group(group_id), found.down | found.silent.keys()
     if group is None:
@@ -69,7 +69,7 @@ def _judge(
     return Health(group, healthy, False, causes or f"its voters are {name_nodes(voters)}")
 
 
-def _causes(found: Survey, group_id: GroupId, nodes: Collection[NodeId]) -> str:
+def _causes(found: ReplicaSurvey, group_id: GroupId, nodes: Collection[NodeId]) -> str:
     causes = list[str]()
     for node_id in sorted(nodes):
         replica = found.replicas[group_id].get(node_id)

@@ -14,11 +14,11 @@ from .._connect import Dial, Nodes, Report
 from .._node import read_groups
 
 
-class Survey:
+class GroupInventory:
     """The connections to a cluster's nodes, and their latest lists of groups.
 
     Args:
-        dial: None restricts the survey to the node of `first`.
+        dial: None restricts the inventory to the node of `first`.
         nursery: holds the other connections.
     """
 
@@ -27,7 +27,7 @@ class Survey:
         self._nodes = Nodes(first, dial, nursery)
         self.connections: dict[NodeId, Connection] = {first.node_id: first}
         self.failures: dict[NodeId, RaftError] = {}
-        """The nodes that did not respond to the latest survey."""
+        """The nodes that did not respond to the latest `refresh`."""
         self.listed = set[NodeId]()
         """The nodes that have listed their groups at least once."""
         self.denial: NotAllowedError | None = None
