@@ -10,8 +10,9 @@ from . import _listing
 from ._manager import MultiRaftManager
 from ._manager_base import parts_of
 from .admin import _report, _stopping
+from .admin._format import Report
 from .admin._monitor import EventHistory, RecordedEvent
-from .admin._report import ROWS_MAX, Report
+from .admin._report import ROWS_MAX
 
 
 def node_report(manager: MultiRaftManager) -> Report:

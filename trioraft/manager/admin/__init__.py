@@ -1,6 +1,7 @@
 """Operating a node: health checks and status reports.
 
 - `_report`: the JSON status reports and the health checks.
+- `_format`: `Problem`, and the formatting that the reports share.
 - `_monitor`: the health monitor, which tracks problems and recent events for those reports.
 - `_census`: finds the named groups that have no majority or too few replicas, on any node.
 - `_peer_problems`: shows each node's own problems in the status of all others.

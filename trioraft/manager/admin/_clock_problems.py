@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from .._parts import NodeParts
-from ._cluster_problems import Problem
+from ._format import Problem
 
 _TOLERANCE: Final = 2000
 """Milliseconds by which clocks may differ without a warning."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from ..._errors import name_nodes
 from ..._types import NodeId
@@ -13,6 +13,7 @@ from .._parts import NodeParts
 from ..placement._directory import ZONES_VERSION
 from ..placement._exposure import Exposure, layout_warnings
 from ._census import Fault, LostGroup, ShortGroup
+from ._format import Problem
 
 _NAMED: Final = 5
 """The number of groups that a problem's text names."""
@@ -36,13 +37,6 @@ _FAULTS: Final = {
     ),
 }
 """The cause and the next step of each fault, in the order in which to deal with them."""
-
-
-class Problem(NamedTuple):
-    kind: str
-    title: str
-    text: str
-    is_failure: bool = False
 
 
 def find_lost_groups(parts: NodeParts) -> Iterator[Problem]:

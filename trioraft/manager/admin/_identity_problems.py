@@ -11,7 +11,7 @@ from ..._types import NodeId
 from ...group import driver_of
 from .._fence import ASK_A_MEMBER, Objection, replacement_steps
 from .._parts import NodeParts
-from ._cluster_problems import Problem
+from ._format import Problem
 
 _NAMED: Final = 5
 """The number of groups that one piece of advice names."""

@@ -19,7 +19,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 from itertools import islice
-from typing import Any, Final, TypeAlias
+from typing import Final
 
 import attrs
 import trio
@@ -37,7 +37,6 @@ from ..repair._problems import find_rebuilt, find_repairs
 from ._clock_problems import find_wrong_clocks
 from ._cluster_problems import (
     TOO_FEW_REPLICAS,
-    Problem,
     describe_loss,
     find_exposure,
     find_lost_groups,
@@ -45,6 +44,7 @@ from ._cluster_problems import (
     find_notes,
     find_short_groups,
 )
+from ._format import Problem, Report, counted, finite, sentence
 from ._identity_problems import find_own_rejection, find_peer_conflicts
 from ._memory import find_shortage
 from ._pending import has_exchange, report_pending
@@ -55,7 +55,6 @@ REPORT_VERSION: Final = 1
 ROWS_MAX: Final = 100
 """The maximum page size of a group list. Building a page blocks the event loop."""
 
-Report: TypeAlias = dict[str, Any]
 
 _SHOWN: Final = 20
 """The maximum number of groups with problems in a node's report."""
@@ -138,7 +137,7 @@ def node_report(parts: NodeParts) -> Report:
         "troubled": group_rows(parts, troubled=True, count=_SHOWN),
         "disk": {
             "state": _disk_state(parts),
-            "write_waits": _finite(age),
+            "write_waits": finite(age),
             "free": space and space.free,
             "size": space and space.size,
             "is_low": space and space.is_low,
@@ -356,17 +355,12 @@ def _is_isolated(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> bool:
 # --- problems -------------------------------------------------------------------------------------
 
 
-def _sentence(text: str) -> str:
-    """Capitalize and punctuate a message."""
-    return text[:1].upper() + text[1:] + ("" if text.endswith((".", "?")) else ".")
-
-
 def _problem(kind: str, title: str, text: str, *, is_failure: bool = False) -> Report:
     return {
         "kind": kind,
         "severity": "failure" if is_failure else "warning",
         "title": title,
-        "text": _sentence(text),
+        "text": sentence(text),
     }
 
 
@@ -385,10 +379,10 @@ def _healthy_headline(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Repo
     local = parts.monitor.stored() if parts.hosting.has_factory else parts.hosting.running
     groups, nodes = _count_groups(parts, local), len(peers) + 1
     text = (
-        f"{_count(groups, 'group')} {'is' if groups == 1 else 'are'} available, and"
-        f" {_count(nodes, 'node')} {'is' if nodes == 1 else 'are'} up"
+        f"{counted(groups, 'group')} {'is' if groups == 1 else 'are'} available, and"
+        f" {counted(nodes, 'node')} {'is' if nodes == 1 else 'are'} up"
     )
-    return {"title": "All is well", "text": _sentence(text)}
+    return {"title": "All is well", "text": sentence(text)}
 
 
 def _problems(
@@ -534,7 +528,7 @@ def _group_problems(parts: NodeParts, kind: str, for_peers: bool) -> Iterator[Re
     else:
         return
     count, text = len(found), trouble["text"]
-    who = f"Group {group_id}" if count == 1 else _count(count, "group")
+    who = f"Group {group_id}" if count == 1 else counted(count, "group")
     if count > 1:
         text = f"group {group_id}: {text}"
     # A normal leader election finishes within this time.
@@ -609,7 +603,7 @@ def _nodes(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> list[Report]:
     for node_id, peer in peers.items():
         rows[node_id] = {
             "is_live": peer.live,
-            "silence": _finite(peer.silence),
+            "silence": finite(peer.silence),
             "round_trip": peer.round_trip_ms / 1000 if peer.live else None,
         }
     return [
@@ -673,11 +667,3 @@ def _differences(parts: NodeParts) -> Iterator[Report]:
             found = "; ".join(f"{version} on {name_nodes(ids)}" for version, ids in nodes.items())
             text = f"{found}. Replicas may compute different results: use one version on all nodes"
             yield _problem(f"{key}-versions", f"Nodes have different versions of {name}", text)
-
-
-def _finite(seconds: float) -> float | None:
-    return None if math.isinf(seconds) else round(seconds, 3)
-
-
-def _count(number: int, what: str) -> str:
-    return f"{number:,} {what}" + ("" if number == 1 else "s")

@@ -12,7 +12,7 @@ from ..._errors import explain
 from ..._types import DIRECTORY, GroupId
 from ...storage import REMEMBERED_SECONDS
 from .._parts import NodeParts
-from ..admin._cluster_problems import Problem
+from ..admin._format import Problem
 from ..placement._directory import DIRECTORY_NAME
 
 _NAMED: Final = 5
