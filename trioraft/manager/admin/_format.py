@@ -3,16 +3,37 @@
 from __future__ import annotations
 
 import math
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, TypeAlias
+
+import attrs
+
+from ..._types import NodeId
 
 Report: TypeAlias = dict[str, Any]
 
 
-class Problem(NamedTuple):
+@attrs.frozen
+class Problem:
+    """One entry of a status report's problems or notes."""
+
     kind: str
     title: str
     text: str
+    """The cause and the next step. `to_json` capitalizes and punctuates it."""
     is_failure: bool = False
+    reported_by: tuple[NodeId, ...] = ()
+    """The peers that have the problem. Empty if this node has found it."""
+
+    def to_json(self, *, is_note: bool = False) -> Report:
+        report: Report = {
+            "kind": self.kind,
+            "severity": "note" if is_note else "failure" if self.is_failure else "warning",
+            "title": self.title,
+            "text": sentence(self.text),
+        }
+        if self.reported_by:
+            report["reported_by"] = list(self.reported_by)
+        return report
 
 
 def sentence(text: str) -> str:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 import trio
 
@@ -20,6 +20,7 @@ from ...observe import Event, Instrument, PeerLiveness
 from ...wire import NO_GROUP, Envelope, NodeProblems
 from .._config import NodeContext
 from .._peers import Peers
+from ._format import Problem
 from ._monitor import HealthMonitor
 
 _LEVEL: Final = 5
@@ -43,7 +44,7 @@ class PeerProblems(Instrument):
         if isinstance(event, PeerLiveness) and event.live:
             self._pause.cancel()  # or that peer would report for a while that all is well
 
-    async def run(self, find: Callable[[], Sequence[Mapping[str, Any]]]) -> None:
+    async def run(self, find: Callable[[], Sequence[Problem]]) -> None:
         """Send the problems that `find` returns, most severe first, until cancelled."""
         given, peers, had_problems = self._given, self._peers, False
         while True:
@@ -52,7 +53,7 @@ class PeerProblems(Instrument):
             if not (listening := [*filter(self._is_listening, peers)]):
                 continue
             with self._monitor.logging_errors():
-                rows = [(each["kind"], each["title"], each["text"]) for each in find()]
+                rows = [(each.kind, each.title, each.text) for each in find()]
                 if rows or had_problems:
                     message = NodeProblems.fitted(given.record.incarnation, rows)
                     for peer in listening:
@@ -70,46 +71,47 @@ class PeerProblems(Instrument):
         if before is None or len(before[0].problems) != len(message.problems):
             self._monitor.event_history.changed()
 
-    def of(self, peer: NodeId) -> Sequence[tuple[str, str, str]]:
-        """Return the kind, title and text of each problem of a live peer's current process."""
+    def of(self, peer: NodeId) -> Sequence[Problem]:
+        """Return the problems of a live peer's current process. Their severity is not sent."""
         if peer not in self._heard or not self._peers.is_live(peer):
             return ()
         message, expiry = self._heard[peer]
         is_current = message.incarnation == self._peers.newest_incarnation(peer)
-        return message.problems if is_current and trio.current_time() < expiry else ()
+        if not is_current or trio.current_time() >= expiry:
+            return ()
+        return [Problem(kind, title, text) for kind, title, text in message.problems]
 
     def describe(
         self,
-        own: Sequence[Mapping[str, Any]],
+        own: Sequence[Problem],
         addresses: Mapping[NodeId, str],
         ignored: Collection[str],
-    ) -> Iterator[dict[str, Any]]:
-        """Yield one problem of a report for each kind that peers have, except the `ignored` kinds.
+    ) -> Iterator[Problem]:
+        """Yield one problem for each kind that peers have, except the `ignored` kinds.
 
         All are warnings: a group that has lost its majority is a failure of its own.
 
         Args:
             own: this node's problems, which are not repeated.
         """
-        known = {(each["kind"], each["title"]) for each in own}
-        found = defaultdict[str, dict[NodeId, tuple[str, str]]](dict)
+        known = {(each.kind, each.title) for each in own}
+        found = defaultdict[str, dict[NodeId, Problem]](dict)
         for peer in sorted(self._heard):
-            for kind, title, text in self.of(peer):
-                if (kind, title) not in known and kind not in ignored:
-                    found[kind].setdefault(peer, (title, text))
+            for each in self.of(peer):
+                if (each.kind, each.title) not in known and each.kind not in ignored:
+                    found[each.kind].setdefault(peer, each)
         for kind, by_peer in found.items():
             first, *others = by_peer
-            title, text = by_peer[first]
+            title, text = by_peer[first].title, by_peer[first].text
             if not _NAMES_A_NODE.search(title):
                 title += f" on node {first}"
             command = f"trioraft status --node {addresses.get(first, 'ADDRESS')}"
             text = f"Node {first} reports: {text} For its own status, run `{command}`."
             if others:
                 text += f" This kind of problem is also reported by {name_nodes(others)}."
-            yield {
-                "kind": f"peer-{printable(kind)}",  # a plain kind is about this node
-                "severity": "warning",
-                "title": printable(title),
-                "text": printable(text),
-                "reported_by": [*by_peer],
-            }
+            yield Problem(
+                f"peer-{printable(kind)}",  # a plain kind is about this node
+                printable(title),
+                printable(text),
+                reported_by=tuple(by_peer),
+            )

@@ -28,7 +28,7 @@ from ..._errors import GroupNotFoundError, explain, name_nodes
 from ..._types import GroupId, NodeId
 from ...client import PLACED_IDS
 from ...group import Driver, Trouble, pending_of
-from ...observe import report_with_names
+from ...observe import report_with_names, with_names
 from ...replicated import Replicated
 from .._certificates import warning_period
 from .._parts import NodeParts
@@ -97,11 +97,10 @@ def node_report(parts: NodeParts) -> Report:
             "listens_at": list(parts.bound_addresses),
         },
         "is_well": not problems,
-        "headline": problems[0] if problems else _healthy_headline(parts, peers),
-        "problems": problems,
+        "headline": problems[0].to_json() if problems else _healthy_headline(parts, peers),
+        "problems": [each.to_json() for each in problems],
         "notes": [
-            each | {"severity": "note"}
-            for each in _worded([*find_notes(parts), *find_rebuilt(parts)])
+            each.to_json(is_note=True) for each in (*find_notes(parts), *find_rebuilt(parts))
         ],
         "nodes": _nodes(parts, peers),
         "groups": {
@@ -184,7 +183,7 @@ async def share_problems(parts: NodeParts) -> None:
     await parts.census.peer_problems.run(partial(_problems_for_peers, parts))
 
 
-def _problems_for_peers(parts: NodeParts) -> list[Report]:
+def _problems_for_peers(parts: NodeParts) -> list[Problem]:
     if parts.hosting.is_stopping:
         return []
     return _sorted_and_named(parts, _problems(parts, parts.peer_status(), for_peers=True))
@@ -355,23 +354,14 @@ def _is_isolated(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> bool:
 # --- problems -------------------------------------------------------------------------------------
 
 
-def _problem(kind: str, title: str, text: str, *, is_failure: bool = False) -> Report:
-    return {
-        "kind": kind,
-        "severity": "failure" if is_failure else "warning",
-        "title": title,
-        "text": sentence(text),
-    }
-
-
-def _worded(problems: Iterable[Problem]) -> Iterator[Report]:
-    return (_problem(*each[:3], is_failure=each.is_failure) for each in problems)
-
-
-def _sorted_and_named(parts: NodeParts, problems: Iterable[Report]) -> list[Report]:
-    """Put failures first, and name the groups: a peer may not have the directory."""
-    named = (_with_names(parts, each) for each in problems)
-    return sorted(named, key=lambda each: each["severity"] != "failure")
+def _sorted_and_named(parts: NodeParts, problems: Iterable[Problem]) -> list[Problem]:
+    """Put failures first, and finish the wording: a peer quotes it, and may lack the directory."""
+    name = partial(with_names, name_of=parts.directory.name_of)
+    named = (
+        attrs.evolve(each, title=name(each.title), text=name(sentence(each.text)))
+        for each in problems
+    )
+    return sorted(named, key=lambda each: not each.is_failure)
 
 
 def _healthy_headline(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Report:
@@ -387,7 +377,7 @@ def _healthy_headline(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Repo
 
 def _problems(
     parts: NodeParts, peers: dict[NodeId, PeerStatus], *, for_peers: bool = False
-) -> Iterator[Report]:
+) -> Iterator[Problem]:
     """Yield the node's problems, most severe first.
 
     Args:
@@ -396,18 +386,18 @@ def _problems(
     """
     me, disk = parts.node_id, _disk_state(parts)
     if disk != "works":
-        yield _problem(f"disk-{disk}", *_describe_disk(me, disk), is_failure=True)
+        yield Problem(f"disk-{disk}", *_describe_disk(me, disk), is_failure=True)
     if (rejection := find_own_rejection(parts)) is not None:
-        yield from _worded([rejection])
+        yield rejection
         return
     if (reason := parts.joiner.why_not_admitted()) is not None:
         # Its peers and groups are unreachable only for this reason.
-        yield _problem("not-admitted", f"Node {me} is not admitted", reason, is_failure=True)
+        yield Problem("not-admitted", f"Node {me} is not admitted", reason, is_failure=True)
         return
     if (reason := parts.joiner.why_not_reached()) is not None:
-        yield _problem("not-reached", f"No member has reached node {me}", reason, is_failure=True)
+        yield Problem("not-reached", f"No member has reached node {me}", reason, is_failure=True)
         return
-    yield from _worded(find_peer_conflicts(parts))
+    yield from find_peer_conflicts(parts)
     replaced = parts.duplicates.with_other_store()
     is_alone = len(peers) > 1 and _is_isolated(parts, peers) and not replaced
     if is_alone and not for_peers:
@@ -416,10 +406,10 @@ def _problems(
             "check its network, or start the other nodes. If their disks are permanently lost, see"
             " forced recovery in docs/backup.md"
         )
-        yield _problem("alone", title, text, is_failure=True)
+        yield Problem("alone", title, text, is_failure=True)
     if not for_peers:
-        yield from _worded(find_lost_groups(parts))
-    yield from _worded(find_repairs(parts))
+        yield from find_lost_groups(parts)
+    yield from find_repairs(parts)
     yield from _group_problems(parts, "groups-stuck", for_peers)
     # With the address, because other nodes show these texts too.
     override = f"`trioraft mark-ready --node {parts.book.addresses().get(me, 'ADDRESS')}`"
@@ -429,46 +419,46 @@ def _problems(
             " start, so /health/ready fails: if this node runs a new release, roll it back. To"
             f" continue without the group, run {override}"
         )
-        yield _problem("not-ready", f"Node {me} is not ready", text, is_failure=True)
+        yield Problem("not-ready", f"Node {me} is not ready", text, is_failure=True)
     elif (unreadable := parts.hosting.startup.unreadable) is not None:
         text = (
             f"its replica of group {unreadable} could not be read from disk, so"
             " /health/ready fails until it is rebuilt: do not stop another node"
             f" (docs/troubleshooting.md). To continue without it, run {override}"
         )
-        yield _problem("not-ready", f"Node {me} is not ready", text, is_failure=True)
+        yield Problem("not-ready", f"Node {me} is not ready", text, is_failure=True)
     if not for_peers:
         for node_id, peer in sorted(peers.items()):
             if not peer.live and not is_alone and node_id not in replaced:
-                yield _problem("node", *_describe_unreachable(parts, node_id, peer))
-        yield from _worded(find_missing_directory(parts))
-    yield from _worded(find_short_groups(parts))
+                yield Problem("node", *_describe_unreachable(parts, node_id, peer))
+        yield from find_missing_directory(parts)
+    yield from find_short_groups(parts)
     yield from _group_problems(parts, "groups-impaired", for_peers)
     yield from _node_warnings(parts, for_peers)
     if not for_peers:
         yield from _differences(parts)
-        yield from _worded(find_exposure(parts))
+        yield from find_exposure(parts)
     for kind in _WARNING_KINDS.values():
         yield from _group_problems(parts, kind, for_peers)
 
 
-def _node_warnings(parts: NodeParts, for_peers: bool) -> Iterator[Report]:
+def _node_warnings(parts: NodeParts, for_peers: bool) -> Iterator[Problem]:
     """Yield the problems that concern the node as a whole."""
     resources = parts.monitor.resources
     if resources.space is not None and resources.space.is_low and not parts.storage.is_full:
         title = f"Node {parts.node_id} is running out of disk space"
-        yield _problem("disk-space", title, describe_low_space(resources.space))
+        yield Problem("disk-space", title, describe_low_space(resources.space))
     for event in () if parts.certificates is None else parts.certificates.expiring():
         state = "is about to expire" if event.days else "has expired"
         title = f"A certificate of node {parts.node_id} {state}"
-        yield _problem("certificate", title, str(event), is_failure=not event.days)
+        yield Problem("certificate", title, str(event), is_failure=not event.days)
     if (volatility := parts.monitor.volatility) is not None:
-        yield _problem("tmpfs", f"Node {parts.node_id} keeps its data in memory", volatility)
+        yield Problem("tmpfs", f"Node {parts.node_id} keeps its data in memory", volatility)
     if (shortage := resources.shortage if for_peers else find_shortage()) is not None:
-        yield _problem("memory", f"Node {parts.node_id} is running out of memory", shortage)
+        yield Problem("memory", f"Node {parts.node_id} is running out of memory", shortage)
     for node_id, address in parts.join_requests.waiting().items():
         text = f"it is at {address}. If you expect it, run `trioraft admit {node_id}`"
-        yield _problem("node-waiting", f"Node {node_id} is waiting to join", text)
+        yield Problem("node-waiting", f"Node {node_id} is waiting to join", text)
 
 
 _WARNING_KINDS: Final = {
@@ -500,7 +490,7 @@ def _kind_of(trouble: Trouble) -> str:
     return _WARNING_KINDS.get(trouble, "groups-impaired" if trouble.is_bearable else "groups-stuck")
 
 
-def _group_problems(parts: NodeParts, kind: str, for_peers: bool) -> Iterator[Report]:
+def _group_problems(parts: NodeParts, kind: str, for_peers: bool) -> Iterator[Problem]:
     """Summarize all groups with one kind of problem, quoting the longest-affected group."""
     if not parts.monitor.troubled:
         return
@@ -533,7 +523,7 @@ def _group_problems(parts: NodeParts, kind: str, for_peers: bool) -> Iterator[Re
         text = f"group {group_id}: {text}"
     # A normal leader election finishes within this time.
     is_failure = not trouble["answers"] and trio.current_time() - found[group_id] >= _FAILURE_AFTER
-    yield _problem(kind, f"{who} {_GROUP_TITLES[kind][count > 1]}", text, is_failure=is_failure)
+    yield Problem(kind, f"{who} {_GROUP_TITLES[kind][count > 1]}", text, is_failure=is_failure)
 
 
 def _describe_unreachable(parts: NodeParts, node_id: NodeId, peer: PeerStatus) -> tuple[str, str]:
@@ -652,11 +642,11 @@ def _dotted(version: int) -> str | None:
     return ".".join(map(str, digits)) if version else None
 
 
-def _differences(parts: NodeParts) -> Iterator[Report]:
+def _differences(parts: NodeParts) -> Iterator[Problem]:
     """Warn about differing clocks and settings, and Python or SQLite versions."""
-    yield from _worded(find_wrong_clocks(parts))
+    yield from find_wrong_clocks(parts)
     for difference in parts.peers.differences():
-        yield _problem("settings", "Nodes have different settings", str(difference))
+        yield Problem("settings", "Nodes have different settings", str(difference))
     rows = {each: _software(parts, each) for each in (parts.node_id, *parts.peers)}
     for key, name in (("sqlite", "SQLite"), ("python", "Python")):
         nodes = defaultdict[str, list[NodeId]](list)
@@ -666,4 +656,4 @@ def _differences(parts: NodeParts) -> Iterator[Report]:
         if len(nodes) > 1:
             found = "; ".join(f"{version} on {name_nodes(ids)}" for version, ids in nodes.items())
             text = f"{found}. Replicas may compute different results: use one version on all nodes"
-            yield _problem(f"{key}-versions", f"Nodes have different versions of {name}", text)
+            yield Problem(f"{key}-versions", f"Nodes have different versions of {name}", text)
