@@ -13,8 +13,8 @@ import trio
 import trioraft
 from tests.cli.kit import run
 from tests.real_node import node
-from trioraft.cli._node import Screen
 from trioraft.cli._output import finish, table
+from trioraft.cli._status import Screen
 from trioraft.observe._escaping import LOGGERS
 
 EVIL = "é\x1b[2J\x07\x9b\r\nFORGED\u202e"

@@ -10,20 +10,11 @@ import trio
 
 from tests.cli.kit import run
 from trioraft import StorageError, TransportError
-from trioraft.cli import _connect, _node
-from trioraft.cli._node import (
-    Screen,
-    change_text,
-    duration,
-    explain_text,
-    group_lines,
-    mark_ready_lines,
-    member_lines,
-    status_lines,
-    top_lines,
-    transfer_text,
-)
-from trioraft.cli._output import listed, size
+from trioraft.cli import _connect, _group, _status
+from trioraft.cli._group import change_text, explain_text, member_lines, transfer_text
+from trioraft.cli._group_list import group_lines
+from trioraft.cli._output import duration, listed, size
+from trioraft.cli._status import Screen, mark_ready_lines, status_lines, top_lines
 
 STATUS: dict[str, Any] = {
     "time": 100.0,
@@ -227,7 +218,7 @@ class Scripted:
 
 
 def test_top_reconnects_to_a_node_that_responded_before(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_node, "connect", Scripted(STATUS, STATUS))
+    monkeypatch.setattr(_status, "connect", Scripted(STATUS, STATUS))
     ran = run("top", "--times", "2", "--interval", "0")
     assert (ran.code, ran.err) == (0, "trioraft: the node is away\n")
     assert ran.out.count("node 1 of cluster") == 2
@@ -252,5 +243,5 @@ async def test_progress_is_reported_once_per_cause(
     stuck = REPORT | {"trouble": trouble("x", "start node 4")}
     connection.left = iter([*[REPORT] * 4, stuck])
     with trio.fail_after(60):
-        await _node._report_progress(connection, 7, lambda _: next(texts))
+        await _group._report_progress(connection, 7, lambda _: next(texts))
     assert capsys.readouterr().err == "5 behind\nalmost\nstart node 4\n"

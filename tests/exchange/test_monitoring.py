@@ -11,8 +11,9 @@ import trioraft
 from tests.web.browser import open_browser
 from tests.web.kit import ask, value_of
 from trioraft import command
-from trioraft.cli._node import group_lines, status_lines
+from trioraft.cli._group_list import group_lines
 from trioraft.cli._pending import pending_lines
+from trioraft.cli._status import status_lines
 from trioraft.group import driver_of
 from trioraft.manager import group_report, group_rows, node_report
 from trioraft.manager._manager_base import parts_of

@@ -19,7 +19,9 @@ from tests.manager.placement.test_placement import Jobs, placing, settle
 from trioraft import Role, RoleChanged
 from trioraft._types import DIRECTORY, PLACED_IDS
 from trioraft.cli._arguments import id_or_name
-from trioraft.cli._node import explain_text, group_lines, member_lines, status_lines
+from trioraft.cli._group import explain_text, member_lines
+from trioraft.cli._group_list import group_lines
+from trioraft.cli._status import status_lines
 from trioraft.manager import group_report, group_rows, node_report
 from trioraft.observe import Announcer, Counters, names_in_logs, with_names
 from trioraft.serve._logs import JsonFormatter

@@ -17,7 +17,11 @@ Commands:
 
 - `_map`, `_call`, `_sql`: ``get``, ``put``, ``delete``, ``scan``, ``watch``, ``call`` and ``sql``.
 - `_lock`, `_process_group`: run a command while holding a lock.
-- `_node`: status, membership and placement, on a running node.
+- `_status`: ``status``, ``top`` and ``mark-ready``.
+- `_group_list`: ``groups``.
+- `_group`: ``members``, ``explain``, ``transfer``, ``change-members`` and ``snapshot``.
+- `_named_groups`: ``list-groups``, ``create-group``, ``resize-group`` and ``delete-group``.
+- `_placement`: moves named groups between nodes, and takes nodes out of the cluster.
 - `_objects`: ``upgrade`` and ``quota``.
 - `_letters`: ``dead-letters``.
 - `_inspect`, `_fsck`: read-only checks of data directories.

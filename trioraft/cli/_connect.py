@@ -348,6 +348,21 @@ async def at_member(options: Namespace) -> AsyncIterator[tuple[Connection, Group
         yield await find_member(cluster, options.group)
 
 
+async def find_leader(
+    cluster: Nodes, group: GroupId | str, *, is_explaining: bool = False
+) -> tuple[Connection, Report]:
+    connection, group_id = await find_member(cluster, group)
+    report = await connection.call("group", group_id)
+    leader = report["leader"]
+    # Only the node itself knows why its replica has stopped.
+    has_stopped = (report["trouble"] or {}).get("kind") == "stopped"
+    if leader not in (None, connection.node_id) and not (has_stopped and is_explaining):
+        with suppress(RaftError):
+            other = await cluster.any_of([leader])
+            return other, await other.call("group", group_id)
+    return connection, report
+
+
 _ADVICE: Final = {
     "away": (
         "; is the node running, and is that its `listen` address? It needs quic:// if and only if"

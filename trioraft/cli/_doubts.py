@@ -18,7 +18,7 @@ import trio
 from .._errors import BusyError, GroupNotFoundError, NotAllowedError, RaftError, UnknownMethodError
 from .._types import GroupId, NodeId
 from ._connect import Nodes, Report
-from ._pending import label
+from ._output import label
 
 DECISIONS: Final = ("committed", "aborted")
 

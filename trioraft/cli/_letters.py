@@ -16,8 +16,8 @@ from ..client import DeadLetter, GroupLetters, describe_started, letters_of
 from ._client import bounded
 from ._connect import Report, open_cluster, open_nodes
 from ._doubts import ExchangeInspector
-from ._output import EXIT_OK, EXIT_PROBLEM, counted, finish, listed, print_stderr
-from ._pending import describe_letters, label
+from ._output import EXIT_OK, EXIT_PROBLEM, counted, finish, label, listed, print_stderr
+from ._pending import describe_letters
 from ._values import to_json
 
 _SHOWN_MAX: Final = 200

@@ -16,7 +16,7 @@ from .._types import DIRECTORY, GroupId, NodeId
 from ..replicated import covers
 from ._connect import FoundGroup, Nodes, Report, find_group, open_nodes
 from ._defaults import NO_QUOTA
-from ._node import read_groups
+from ._group_list import read_groups
 from ._output import (
     EXIT_OK,
     EXIT_PROBLEM,

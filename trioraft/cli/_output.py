@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from typing import Any, Final
 
 from .._errors import RaftError, printable
-from .._types import EntryId, NodeId
+from .._types import DIRECTORY, EntryId, GroupId, NodeId
 
 EXIT_OK, EXIT_PROBLEM, EXIT_UNUSABLE = 0, 1, 2
 """Exit codes: success; a problem was found or the request was rejected; a usage error, or something
@@ -126,6 +126,17 @@ def listed(items: Sequence[object]) -> str:
 def nodes(node_ids: Collection[NodeId]) -> str:
     """Format node ids as ``nodes 1, 2 and 4``."""
     return f"node{'s' if len(node_ids) > 1 else ''} {listed(sorted(node_ids))}"
+
+
+def label(group: GroupId | str, name: str | None) -> str:
+    return f"group {name or group!r}"
+
+
+def label_of(row: dict[str, Any]) -> str:
+    """Return how a sentence refers to the group of a report."""
+    if row["group"] == DIRECTORY:
+        return "the group directory"
+    return label(row["group"], row.get("name"))
 
 
 def counted(count: int, what: str, plural: str | None = None) -> str:

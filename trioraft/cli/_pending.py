@@ -4,13 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from .._types import GroupId
 from ._connect import Report
-from ._output import counted, duration
-
-
-def label(group: GroupId | str, name: str | None) -> str:
-    return f"group {name or group!r}"
+from ._output import counted, duration, label
 
 
 def pending_lines(pending: Report | None) -> Iterator[str]:

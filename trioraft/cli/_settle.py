@@ -14,8 +14,7 @@ from .._errors import ConfigError
 from ._client import bounded
 from ._connect import Report, open_nodes
 from ._doubts import DECISIONS, Channel, ExchangeInspector, Member, Transaction
-from ._output import EXIT_OK, EXIT_PROBLEM, RefusedError, counted, finish, listed, print_line
-from ._pending import label
+from ._output import EXIT_OK, EXIT_PROBLEM, RefusedError, counted, finish, label, listed, print_line
 
 _STATES: Final = {
     "locked": "is locked, and waits for the decision",

@@ -17,7 +17,7 @@ from tests.manager.admin.test_census import all_well, create, problems, restart
 from tests.manager.cluster import Cluster, Journal, SimNode, eventually, running_cluster
 from tests.manager.placement.test_placement import Jobs, placing, settings, settle
 from tests.manager.test_joining import damage
-from trioraft.cli._node import status_lines
+from trioraft.cli._status import status_lines
 from trioraft.manager import node_report
 from trioraft.manager.admin import _peer_problems, _resources
 from trioraft.manager.admin._resources import Space

@@ -14,7 +14,8 @@ from tests.manager.placement.test_placement import Jobs, placing, settings, sett
 from tests.replicated.test_batches import Board
 from tests.web.kit import ask
 from trioraft import PlacementConfig
-from trioraft.cli._node import ranking_lines, status_lines
+from trioraft.cli._group_list import ranking_lines
+from trioraft.cli._status import status_lines
 from trioraft.manager import node_report
 from trioraft.manager.admin._report import group_rankings
 from trioraft.objects import Map

@@ -11,7 +11,7 @@ from ..._tasks import open_tasks
 from ..._types import GroupId, NodeId
 from ...client import Connection
 from .._connect import Dial, Nodes, Report
-from .._node import read_groups
+from .._group_list import read_groups
 
 
 class GroupInventory:

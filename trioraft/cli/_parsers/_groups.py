@@ -30,7 +30,9 @@ def add_commands(commands: Commands) -> None:
 
 
 def _add_create_group(commands: Commands) -> None:
-    create = add_online(commands, "create-group", "_node:create_group", "create a named group")
+    create = add_online(
+        commands, "create-group", "_named_groups:create_group", "create a named group"
+    )
     create.add_argument("name", metavar="NAME", help="the name of the new group")
     create.add_argument("class_name", metavar="CLASS", help="the name of its Replicated class")
     create.add_argument(
@@ -42,7 +44,7 @@ def _add_resize_group(commands: Commands) -> None:
     resize = add_online(
         commands,
         "resize-group",
-        "_node:resize_group",
+        "_named_groups:resize_group",
         "change the replica count of a named group or the directory",
     )
     resize.add_argument("name", metavar="NAME", help=GROUP_HELP)
@@ -53,7 +55,7 @@ def _add_resize_group(commands: Commands) -> None:
 
 def _add_delete_group(commands: Commands) -> None:
     text = "delete a named group on all nodes, including its last copy"
-    delete = add_online(commands, "delete-group", "_node:delete_group", text)
+    delete = add_online(commands, "delete-group", "_named_groups:delete_group", text)
     delete.add_argument("name", metavar="NAME", help=GROUP_HELP)
     delete.add_argument("--yes", action="store_true", help="confirm that its data will be lost")
 
@@ -62,7 +64,7 @@ def _add_change_members(commands: Commands) -> None:
     change = add_online(
         commands,
         "change-members",
-        "_node:change_members",
+        "_group:change_members",
         "change the membership of a group",
         group_argument(),
     )
@@ -94,7 +96,7 @@ def _add_transfer(commands: Commands) -> None:
     parser = add_online(
         commands,
         "transfer",
-        "_node:transfer",
+        "_group:transfer",
         "transfer the leadership of a group",
         group_argument(),
     )
@@ -111,7 +113,7 @@ def _add_snapshot(commands: Commands) -> None:
     add_online(
         commands,
         "snapshot",
-        "_node:take_snapshot",
+        "_group:take_snapshot",
         "take a snapshot of a group now",
         group_argument(),
     )

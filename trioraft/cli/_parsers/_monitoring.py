@@ -19,17 +19,17 @@ def add_commands(commands: Commands) -> None:
     _add_top(commands)
     _add_groups(commands)
     text = "list the named groups of the cluster"
-    add_client_command(commands, "list-groups", "_node:list_groups", text)
+    add_client_command(commands, "list-groups", "_named_groups:list_groups", text)
     _add_members(commands)
     _add_explain(commands)
 
 
 def _add_status(commands: Commands) -> None:
-    add_online(commands, "status", "_node:show_status", "show a node's health, problems first")
+    add_online(commands, "status", "_status:show_status", "show a node's health, problems first")
 
 
 def _add_top(commands: Commands) -> None:
-    top = add_online(commands, "top", "_node:show_top", "refresh the status until Ctrl-C")
+    top = add_online(commands, "top", "_status:show_top", "refresh the status until Ctrl-C")
     top.add_argument(
         "--interval",
         type=seconds,
@@ -42,7 +42,7 @@ def _add_top(commands: Commands) -> None:
 
 def _add_groups(commands: Commands) -> None:
     groups = add_online(
-        commands, "groups", "_node:show_groups", "list a node's groups, problems first"
+        commands, "groups", "_group_list:show_groups", "list a node's groups, problems first"
     )
     groups.add_argument("--troubled", action="store_true", help="only groups with a problem")
     groups.add_argument(
@@ -58,7 +58,7 @@ def _add_members(commands: Commands) -> None:
     add_online(
         commands,
         "members",
-        "_node:show_members",
+        "_group:show_members",
         "show a group's members and their replication lag",
         group_argument(),
     )
@@ -68,7 +68,7 @@ def _add_explain(commands: Commands) -> None:
     add_online(
         commands,
         "explain",
-        "_node:explain",
+        "_group:explain",
         "explain why a group cannot serve requests, and what it waits for",
         group_argument(),
     )

@@ -100,6 +100,6 @@ def _add_mark_ready(commands: Commands) -> None:
     add_online(
         commands,
         "mark-ready",
-        "_node:mark_ready",
+        "_status:mark_ready",
         "let /health/ready ignore failed and lagging replicas; lift a fence",
     )
