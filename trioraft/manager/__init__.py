@@ -77,8 +77,8 @@ from ._reporting import (
     why_not_ready as why_not_ready,
     with_names_of as with_names_of,
 )
+from .admin._groups import ROWS_MAX as ROWS_MAX
 from .admin._monitor import RecordedEvent as RecordedEvent
-from .admin._report import ROWS_MAX as ROWS_MAX
 from .placement._directory import DIRECTORY_CLASS as DIRECTORY_CLASS
 from .placement._recovery import (
     Listing as Listing,

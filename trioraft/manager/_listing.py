@@ -17,7 +17,7 @@ from .._types import DIRECTORY, GroupId
 from ._parts import NodeParts
 from .admin._cluster_problems import TOO_FEW_REPLICAS, describe_loss, describe_shortfall
 from .admin._format import Report
-from .admin._report import group_report
+from .admin._groups import group_report
 from .placement._directory import DIRECTORY_NAME
 
 _BATCH: Final = 1000

@@ -73,7 +73,7 @@ from ._ticker import Alarm, DeadlineQueue, DiskWatch, Elections, LoopWatch, run_
 from ._versions import CodeVersions
 from .admin._census import Census
 from .admin._monitor import HealthMonitor
-from .admin._report import share_problems
+from .admin._problems import share_problems
 from .admin._survey import watch_unreadable
 from .admin._usage import GroupUsage
 from .courier import Couriers

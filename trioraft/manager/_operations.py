@@ -18,7 +18,7 @@ from ..transport import Service
 from ._calling import GroupCaller, Relay
 from ._draining import drain_named
 from ._parts import NodeParts
-from .admin._report import why_not_ready
+from .admin._health_checks import why_not_ready
 from .placement._decommission import groups_with, survey_groups
 from .placement._placement import Placement
 

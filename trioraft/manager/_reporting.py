@@ -1,4 +1,4 @@
-"""The reports of `admin._report` for the layers above, which hold a manager and not its parts."""
+"""The reports of `admin` for the layers above, which hold a manager and not its parts."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from ..observe import with_names
 from . import _listing
 from ._manager import MultiRaftManager
 from ._manager_base import parts_of
-from .admin import _report, _stopping
+from .admin import _groups, _health_checks, _report, _stopping
 from .admin._format import Report
+from .admin._groups import ROWS_MAX
 from .admin._monitor import EventHistory, RecordedEvent
-from .admin._report import ROWS_MAX
 
 
 def node_report(manager: MultiRaftManager) -> Report:
@@ -23,13 +23,13 @@ def node_report(manager: MultiRaftManager) -> Report:
 def group_rows(
     manager: MultiRaftManager, *, troubled: bool = False, after: GroupId = -1, count: int = ROWS_MAX
 ) -> list[Report]:
-    """List a node's groups in order of id; see `_report.group_rows`."""
-    return _report.group_rows(parts_of(manager), troubled=troubled, after=after, count=count)
+    """List a node's groups in order of id; see `_groups.group_rows`."""
+    return _groups.group_rows(parts_of(manager), troubled=troubled, after=after, count=count)
 
 
 def group_report(manager: MultiRaftManager, group_id: GroupId) -> Report:
-    """Describe a node's replica of a group; see `_report.group_report`."""
-    return _report.group_report(parts_of(manager), group_id)
+    """Describe a node's replica of a group; see `_groups.group_report`."""
+    return _groups.group_report(parts_of(manager), group_id)
 
 
 async def search_groups(manager: MultiRaftManager, search: str, start: int, count: int) -> Report:
@@ -62,9 +62,9 @@ async def ok_to_stop(manager: MultiRaftManager, node_id: NodeId) -> Report:
 
 def why_not_live(manager: MultiRaftManager) -> str | None:
     """Return why the process must be restarted, or None if it need not be."""
-    return _report.why_not_live(parts_of(manager))
+    return _health_checks.why_not_live(parts_of(manager))
 
 
 def why_not_ready(manager: MultiRaftManager) -> str | None:
     """Return why requests should go to other nodes for now, or None if this node is ready."""
-    return _report.why_not_ready(parts_of(manager))
+    return _health_checks.why_not_ready(parts_of(manager))

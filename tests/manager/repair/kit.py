@@ -16,7 +16,8 @@ import trio
 import trioraft
 from tests.disasters.site import Site, open_site
 from trioraft.manager._manager_base import parts_of
-from trioraft.manager.admin._report import node_report, why_not_ready
+from trioraft.manager.admin._health_checks import why_not_ready
+from trioraft.manager.admin._report import node_report
 
 VICTIM = 1
 """The node that `Site.run` connects to."""

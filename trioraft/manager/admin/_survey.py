@@ -20,7 +20,7 @@ import trio
 from ..._errors import RaftError, UnknownMethodError
 from ..._types import GroupId, Index, NodeId
 from .._parts import NodeParts
-from ._report import why_not_ready
+from ._health_checks import why_not_ready
 
 SURVEY_SECONDS: Final = 10.0
 """How long a node may take to describe all its replicas."""

@@ -10,7 +10,7 @@ import trio
 from ..._errors import ConfigError, NotLeaderError, check_flag
 from ..._types import GroupId, NodeId
 from .._parts import NodeParts
-from ..admin._report import ROWS_MAX, group_rows
+from ..admin._groups import ROWS_MAX, group_rows
 
 _CATCH_UP_TIMEOUTS: Final = 4
 """How many election timeouts a snapshot waits for the replica to apply its log."""

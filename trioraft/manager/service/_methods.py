@@ -17,7 +17,8 @@ import attrs
 from .._config import Right
 from .._draining import drain
 from .._operations import Operations
-from ..admin._report import group_rankings, group_report, node_report
+from ..admin._groups import group_report
+from ..admin._report import group_rankings, node_report
 from ..admin._stopping import ok_to_stop
 from ..admin._survey import replica_states
 from ..courier import deliver
