@@ -28,14 +28,9 @@ from trioraft import ApplyContext, StateMachineError, StorageError
 from trioraft._errors import CorruptSnapshotError, SnapshotError
 from trioraft._types import EntryId
 from trioraft.core import Entry, EntryKind
-from trioraft.group._applier import (
-    SLICE,
-    SLICE_SECONDS,
-    Applier,
-    ApplyThreads,
-)
+from trioraft.group._applier import SLICE, SLICE_SECONDS, Applier
 from trioraft.group._codec import ValueCodec
-from trioraft.group._context import Host
+from trioraft.group._host import ApplyThreads, Host
 from trioraft.group._inbox import Inbox
 from trioraft.group._views import IndexPassedError
 from trioraft.sessions._waiter import Proposals, Question

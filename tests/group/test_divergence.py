@@ -8,7 +8,7 @@ import pytest
 
 from trioraft._types import EntryId
 from trioraft.core import Configuration
-from trioraft.group._divergence import ComparisonPace
+from trioraft.group._host import ComparisonPace
 from trioraft.group.snapshots._taking import condense, judge
 from trioraft.wire import DIGEST_BYTES, DIGEST_NAME_BYTES_MAX, DIGESTS_MAX
 

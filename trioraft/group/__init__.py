@@ -50,24 +50,26 @@ from ..sessions import (
     rebuild_error as rebuild_error,
     with_owner as with_owner,
 )
-from ._applier import ApplyThreads as ApplyThreads
-from ._context import Host as Host, SnapshotTraffic as SnapshotTraffic
-from ._divergence import ComparisonPace as ComparisonPace
 from ._driver import Driver as Driver
 from ._group import RaftGroup as RaftGroup, driver_of as driver_of
+from ._host import (
+    ApplyThreads as ApplyThreads,
+    ComparisonPace as ComparisonPace,
+    DeliveryError as DeliveryError,
+    Host as Host,
+    SnapshotTraffic as SnapshotTraffic,
+)
 from ._leadership import LeaderChange as LeaderChange
 from ._local_group import QUIET as QUIET, LocalGroup as LocalGroup
 from ._numbering import Numbering as Numbering
-from ._parking import ROUND_SECONDS as ROUND_SECONDS, Condition as Condition, Parking as Parking
-from ._pending import (
-    DeliveryError as DeliveryError,
+from ._object import (
     Pending as Pending,
     PendingChannel as PendingChannel,
     PendingCommand as PendingCommand,
     PendingLock as PendingLock,
-    PendingWatch as PendingWatch,
-    pending_of as pending_of,
 )
+from ._parking import ROUND_SECONDS as ROUND_SECONDS, Condition as Condition, Parking as Parking
+from ._pending import PendingWatch as PendingWatch, pending_of as pending_of
 from ._problems import Trouble as Trouble, find_warnings as find_warnings
 from ._queries import LocalQuestion as LocalQuestion
 from ._replay import (

@@ -22,7 +22,6 @@ from functools import partial
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-import attrs
 import trio
 
 from .._bad_arguments import limit_zone_depth
@@ -45,13 +44,13 @@ from ..sessions import (
     is_batch,
 )
 from ..wire import original
-from ._context import Host
 from ._entries import SLICE_SECONDS, EntryRunner
+from ._host import Host
 from ._inbox import Inbox
 from ._numbering import Numbering
 from ._nursery import Nursery
 from ._parking import Parking
-from ._queries import SLOW_SECONDS, QueryRunner, QueryThreads
+from ._queries import SLOW_SECONDS, QueryRunner
 from ._startup import find_renumbered
 from ._views import ViewRequest, Views
 from ._walk_slots import walk_slot
@@ -79,20 +78,6 @@ _COMMAND: Final = EntryKind.COMMAND  # needed per entry, and an enum lookup is s
 # Shared placeholders that keep idle groups small.
 _NO_WAITERS: Final = IndexWaiters()
 _NOTHING_DONE: Final = list[tuple[Callable[..., None], tuple[Any, ...]]]()
-
-
-@attrs.frozen
-class ApplyThreads:
-    """The worker threads that a node provides to its blocking state machines."""
-
-    limiter: trio.CapacityLimiter
-    patience: float
-    """How many seconds a stopping group waits for its thread before abandoning it."""
-    queries: QueryThreads = attrs.field(init=False)
-
-    @queries.default
-    def _make_query_threads(self) -> QueryThreads:
-        return QueryThreads(self.limiter.total_tokens)
 
 
 class Applier:

@@ -175,9 +175,6 @@ class ReplicaRepair:
         self._inbox.put_completion(StateWanted(member))
 
 
-_SHARE: Final = 100
-"""After a comparison, a node pauses for this multiple of its cost."""
-
 _OVERHEAD_SECONDS: Final = 0.002
 """The approximate fixed cost of a comparison, for messages, steps and a thread."""
 
@@ -198,23 +195,6 @@ _RESEND_AFTER: Final = 2
 """When the leader repeats its request to members that have not responded."""
 _ROUND_TIMEOUT: Final = 60
 """When a round ends without the digests of live but lagging members."""
-
-
-class ComparisonPace:
-    """Limits the comparisons of all groups that a node leads to about 1 % of its time."""
-
-    def __init__(self) -> None:
-        self.places: Final = trio.CapacityLimiter(1)
-        """A node computes one digest at a time."""
-        self._next: Millis = 0
-
-    def book(self, now: Millis, earliest: Millis, seconds: float) -> Millis:
-        """Reserve time for a comparison of about `seconds`, and return when it may start."""
-        # The reservation follows the previous one, regardless of `earliest`, so that one group's
-        # delay does not postpone the others.
-        turn = max(now, self._next)
-        self._next = turn + round(_SHARE * 1000 * seconds)
-        return max(turn, earliest)
 
 
 # --- detection ------------------------------------------------------------------------------------

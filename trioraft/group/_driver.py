@@ -61,8 +61,9 @@ from ..wire import Comparison, RequestKind, SnapshotPiece, SnapshotReply, seal
 from ._applier import Applier
 from ._backlog import UNAPPLIED_MIN, Backlog
 from ._codec import codec_of
-from ._context import Host, Shared
+from ._context import Shared
 from ._divergence import DivergenceDetector, ReplicaRepair
+from ._host import Host
 from ._inbox import Inbox
 from ._leadership import Leadership, OutcomeResolver, RequestTimeouts
 from ._nursery import GroupNursery, Work

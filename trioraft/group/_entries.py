@@ -24,7 +24,7 @@ from ..sessions import (
     is_batch,
 )
 from ..wire import boundary_in, is_of_renumbering, original
-from ._context import Host
+from ._host import Host
 from ._queries import SLOW_SECONDS
 from ._walks import LONG_BYTES, Offload, Postponed, is_large, is_long
 from .snapshots._restoring import defines

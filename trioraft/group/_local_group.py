@@ -17,8 +17,8 @@ from .._errors import (
 from .._types import GroupId, Index, NodeId
 from ..core import GroupConfig
 from ..sessions import LoopGuard, Session, encode_open
-from ._context import pause
 from ._driver import Driver
+from ._host import pause
 from ._parking import ROUND_SECONDS, Attempt, Parking
 from ._requests import ReadLevel
 

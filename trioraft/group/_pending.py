@@ -13,9 +13,11 @@ import re
 from collections.abc import Collection, Hashable, Iterator, Mapping
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from .._types import GroupId, Millis
+from ._host import DeliveryError
+from ._object import Pending, PendingChannel, PendingLock
 
 if TYPE_CHECKING:
     from ._driver import Driver
@@ -39,72 +41,6 @@ _FULL: Final = {
     ),
 }
 """The problem and the next step for each full backlog."""
-
-
-class PendingChannel(NamedTuple):
-    """A channel with unconfirmed messages. Times are log times, as in the other summaries."""
-
-    key: str
-    birth: str
-    target: GroupId | str
-    is_internal: bool
-    """Whether it carries transactions and failure reports instead of the application's messages."""
-    messages: int
-    confirmed: int
-    since: float
-
-
-class PendingLock(NamedTuple):
-    key: int
-    coordinator: GroupId
-    awaited: GroupId
-    since: float
-
-
-class PendingCommand(NamedTuple):
-    """The pending calls of one kind that name one command."""
-
-    target: GroupId | str | None
-    """None for the group's own object."""
-    name: str
-    kind: str
-    """A noun, such as ``timer``."""
-    calls: int
-
-
-class Pending(NamedTuple):
-    timers: int
-    first_timer: tuple[str, float] | None
-    """The id and due time of the earliest timer that has not fired."""
-    messages: int
-    channels: tuple[PendingChannel, ...]
-    """A bounded selection, oldest first."""
-    lock: PendingLock | None
-    queued: int
-    full: Mapping[str, int]
-    """The backlogs that have reached their limits, ``messages`` and ``timers``, each with the
-    number of dead letters that count towards it.
-    """
-    failed: int
-    failures: tuple[tuple[float, str, str, str], ...]
-    dead_letters: int = 0
-    dropped: int = 0
-    """How many dead letters were dropped at the limit of a group that is not strict."""
-    unavailable: tuple[tuple[GroupId, float], ...] = ()
-    """A bounded selection of the unavailable participants, with the time each was marked."""
-    commands: tuple[PendingCommand, ...] = ()
-    """A bounded selection."""
-
-
-class DeliveryError(Protocol):
-    """Why the leader's last attempt to deliver a channel's messages has failed."""
-
-    @property
-    def error(self) -> str: ...
-
-    @property
-    def is_stopped(self) -> bool:
-        """Whether the positions of the two groups do not match, which needs an operator."""
 
 
 class Summarizable(Protocol):

@@ -8,11 +8,10 @@
 from __future__ import annotations
 
 import contextlib
-import math
 from collections.abc import Callable, Iterable
 from functools import partial
 from time import perf_counter
-from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Final
 
 import outcome
 import trio
@@ -32,6 +31,7 @@ from ..sessions import (
     Questions,
 )
 from ._nursery import Nursery
+from ._object import Database
 from ._walks import Postponed
 from .snapshots._restoring import defines
 
@@ -46,36 +46,6 @@ SLOW_SECONDS: Final = 0.05
 
 # Shared by all groups that have never queued a query, to keep idle groups small.
 _NO_QUESTIONS: Final = Questions()
-
-
-@runtime_checkable
-class Database(Protocol):
-    """What `ReplicatedDatabase` adds to the interface of a durable state machine."""
-
-    def _trioraft_must_store(self, payload: bytes) -> bool:
-        """Whether the transaction must end before the entry with this payload."""
-
-    def _trioraft_query_stored(
-        self, query: Any, on_leave: Callable[[Callable[[], None] | None], None]
-    ) -> tuple[Any, Index]:
-        """Like `query_stored`, and passes `on_leave` a function that interrupts the query."""
-
-    def _trioraft_interrupt(self) -> None:
-        """Interrupt the running command, and store nothing more. Called on the event loop."""
-
-
-class QueryThreads:
-    """The threads that a node provides for `query_stored`. Commands never need them.
-
-    A state machine's first thread and its further ones have separate limits, so that a few state
-    machines with many slow queries cannot delay the queries of the others.
-    """
-
-    def __init__(self, count: float) -> None:
-        self.first: Final = trio.CapacityLimiter(count)
-        self.further: Final = trio.CapacityLimiter(count)
-        self.unlimited: Final = trio.CapacityLimiter(math.inf)
-        """Replaces Trio's default limiter for a thread that holds one of the other two."""
 
 
 class LocalQuestion(list[Any]):

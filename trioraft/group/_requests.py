@@ -62,7 +62,8 @@ from ..sessions import (
     without_owner,
 )
 from ..wire import RequestKind, decode_value, encode_value
-from ._context import Shared, pause
+from ._context import Shared
+from ._host import pause
 from ._leadership import Leadership, RequestTimeouts
 from ._levels import Levels
 from ._pending import transaction_id

@@ -22,7 +22,8 @@ from .._types import NEVER, Millis
 from ..observe import CallsDelayed
 from ..sessions import Token, Waiter, contexts_of
 from ..wire import RequestKind
-from ._context import Shared, pause
+from ._context import Shared
+from ._host import pause
 from ._leadership import LeaderChange, Leadership
 from ._queries import LocalQuestion
 from ._requests import Requests

@@ -24,10 +24,11 @@ from trioraft import (
 from trioraft._types import NOTHING, EntryId, GroupKey
 from trioraft._wakeup import Wakeup
 from trioraft.core import Configuration, Entry, EntryKind, SnapshotTaken
-from trioraft.group._applier import Applier, ApplyThreads
+from trioraft.group._applier import Applier
 from trioraft.group._codec import ValueCodec
-from trioraft.group._context import Host, Shared
+from trioraft.group._context import Shared
 from trioraft.group._driver import Driver
+from trioraft.group._host import ApplyThreads, Host
 from trioraft.group._inbox import Inbox
 from trioraft.group.snapshots._taking import SnapshotTaker
 from trioraft.observe import Announcer, Counters, SnapshotFailed

@@ -23,7 +23,7 @@ from trioraft import ApplyContext, GroupConfig, StateMachine, StorageError, Wire
 from trioraft._errors import SnapshotError
 from trioraft._types import EntryId
 from trioraft.core import Configuration
-from trioraft.group._applier import ApplyThreads
+from trioraft.group._host import ApplyThreads
 from trioraft.group.snapshots import _taking
 from trioraft.observe import SnapshotSaved
 from trioraft.wire import _snapshot_file

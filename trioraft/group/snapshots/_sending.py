@@ -30,7 +30,8 @@ from ..._types import EntryId, Member, Term
 from ...core import Role, SendSnapshot, SnapshotSent
 from ...observe import SnapshotFailed
 from ...wire import SnapshotAnswer, SnapshotPiece, SnapshotReply
-from .._context import SendSnapshotPiece, Shared
+from .._context import Shared
+from .._host import SendSnapshotPiece
 from ._restoring import read_manifest_of
 
 if TYPE_CHECKING:
