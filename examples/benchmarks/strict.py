@@ -58,14 +58,14 @@ def _loads(kind: type[Bank], container: Any, size: int) -> dict[str, Callable[[]
     numbers = (7919 * count % (size - 1) for count in itertools.count())
 
     def command(name: str) -> None:
-        calls_of(bank).exchange = None
+        calls_of(bank).state.exchange = None
         assert not is_refusal(bank.apply(Call(name, 1, {"number": next(numbers)}), context))
 
     def trial(name: str) -> None:
         step = CallCodec().encode(Call(name, 1, {"number": next(numbers)}))
         assert not is_refusal(transactions._try((step,), context)[0])
 
-    transactions = calls_of(bank).begin_exchange().transactions
+    transactions = calls_of(bank).replica.begin_exchange().transactions
     return {
         "transfer": lambda: command("transfer"),
         "transfer trial": lambda: trial("transfer"),

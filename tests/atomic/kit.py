@@ -108,7 +108,9 @@ class World:
         self.cluster.network.cut(1, 2)
         ended = self.start(self.client.atomically, *steps)
         calls = calls_of(self.replica(1).machine)
-        await eventually(lambda: calls.exchange and calls.exchange.transactions.locked())
+        await eventually(
+            lambda: calls.state.exchange and calls.state.exchange.transactions.locked()
+        )
         return ended
 
     async def unlock(self, *calls):

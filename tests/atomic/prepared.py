@@ -18,7 +18,7 @@ from .kit import Account, Overdrawn, two_nodes
 
 
 def lock_of(group):
-    exchange = calls_of(group.machine).exchange
+    exchange = calls_of(group.machine).state.exchange
     return exchange and exchange.transactions.locked()
 
 

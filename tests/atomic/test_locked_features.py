@@ -69,7 +69,10 @@ async def test_a_barrier_waits_for_a_commit_that_runs_in_a_thread(virtual_time):
     class Slow(ThreadAccount):
         @command
         def add(self, amount):
-            if self.context.group_id == 2 and calls_of(self).exchange.transactions.is_committing:
+            if (
+                self.context.group_id == 2
+                and calls_of(self).state.exchange.transactions.is_committing
+            ):
                 gate.wait()
             self.money += amount
 
@@ -369,7 +372,7 @@ async def test_a_group_becomes_strict_only_after_the_commit(commits, caller, mon
             return self.money
 
     async with pair(Loose, caller) as (world, accounts):
-        states = [calls_of(world.replica(group_id).machine) for group_id in (1, 2)]
+        states = [calls_of(world.replica(group_id).machine).state for group_id in (1, 2)]
         async with prepared(world, commits, deposit):
             monkeypatch.setattr(Loose, "_trioraft_is_strict", True)  # as after a deploy
             await still_wait(calls := [world.start(each.upgrade) for each in accounts])

@@ -183,7 +183,7 @@ async def test_the_error_has_the_names_of_both_groups(virtual_time):
         await client.atomically(*(step(client.open(id, Account).get) for id in (ada, bob)))
         await trio.sleep(1)
         await lock_for(node, bob, "add", 0, coordinator=ada)
-        assert calls_of(node.up.get_group(bob).machine).exchange.transactions.locked()
+        assert calls_of(node.up.get_group(bob).machine).state.exchange.transactions.locked()
         for target in bob, "bob":
             text = await gives_up(NotLeaderError, client.open(target, Account).get)
             assert "group 'bob'" in text

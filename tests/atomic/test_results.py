@@ -33,7 +33,7 @@ def _little_room(monkeypatch):
 
 
 def held(machine):
-    handover = calls_of(machine).handover
+    handover = calls_of(machine).replica.handover
     return [] if handover is None else [slot.outcome for slot in handover._slots.values()]
 
 
@@ -69,7 +69,7 @@ async def test_every_caller_gets_its_result(virtual_time, monkeypatch, caller):
         assert taken == [[bytes(SIZE)]] * 20
         assert await world.client.atomically(step(files.take, 0)) == (b"",)
         assert not held(machine)
-        assert calls_of(machine).exchange.transactions.outcome_bytes <= 3 * SIZE
+        assert calls_of(machine).state.exchange.transactions.outcome_bytes <= 3 * SIZE
 
 
 @pytest.mark.parametrize("is_member", [False, True])
@@ -105,7 +105,7 @@ async def test_callers_at_a_follower_get_their_results(virtual_time):
         steps = step(client.open(1, Files).take), step(client.open(2, Account).add, 1)
         await client.atomically(*steps)
         await trio.sleep(1)
-        calls_of(leader.up.get_group(2).machine).exchange.holds[1] = 1e18
+        calls_of(leader.up.get_group(2).machine).state.exchange.holds[1] = 1e18
         own = world.start(client.atomically, *steps)
         await trio.sleep(1)
         taken = [world.start(follower.group().machine.take) for _ in range(20)]

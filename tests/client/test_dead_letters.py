@@ -166,7 +166,7 @@ async def test_a_locked_object_does_not_hold_up_an_operator(virtual_time):
     async with failed(2, Locked) as (cluster, client, shop):
         await shop.open()
         await lock_for_a_lost_coordinator(cluster.nodes[1], 1)
-        assert calls_of(shop).exchange.transactions.lock
+        assert calls_of(shop).state.exchange.transactions.lock
         with trio.fail_after(1):
             assert len(await client.list_dead_letters(1)) == 2
             assert await client.retry_dead_letters(1, [1]) == {1: "retried"}
@@ -187,7 +187,7 @@ async def test_nothing_is_proposed_to_a_group_without_letters(virtual_time, monk
             for arguments in (("tick", [1]), ("drop", ["1"]), ("drop", 1)):
                 with pytest.raises(ConfigError):
                     await link.call("resolve-dead-letters", 1, 1, *arguments)
-        assert (last_index(node, 1), calls_of(shop).exchange) == (before, None)
+        assert (last_index(node, 1), calls_of(shop).state.exchange) == (before, None)
         with pytest.raises(ConfigError, match="not a Replicated"):
             await client.drop_dead_letters(3, [1])
         with pytest.raises(trioraft.GroupNotFoundError):
@@ -197,7 +197,7 @@ async def test_nothing_is_proposed_to_a_group_without_letters(virtual_time, monk
             monkeypatch.delitem(METHODS, name)
         with pytest.raises(ConfigError, match="knows no method"):
             await client.list_dead_letters(1)
-        calls_of(shop).level = 4
+        calls_of(shop).state.level = 4
         assert await client.list_dead_letters(1) == []
         assert await client.retry_dead_letters(1, [1]) == {1: "unknown"}
 

@@ -125,7 +125,7 @@ async def test_a_node_sends_what_releases_recognize(virtual_time: None) -> None:
 
 async def test_a_missing_feature_level_has_its_own_class(virtual_time: None) -> None:
     OneLog(users := Map[int]())
-    calls_of(users).level = 2
+    calls_of(users).state.level = 2
     with trio.fail_after(60), pytest.raises(FeatureLevelError) as caught:
         await users.put_many({"a": 1})
     check_releases_recognize(caught.value, VersionError, "feature level")

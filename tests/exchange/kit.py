@@ -80,7 +80,7 @@ class Group:
 
     @property
     def exchange(self):
-        return self.machine._trioraft.exchange
+        return self.machine._trioraft.state.exchange
 
     @property
     def lock(self):
@@ -93,7 +93,7 @@ class Group:
         payload, twin = encode(call), None
         if self.index % self.compare_every == 0:
             twin = restored(self.machine, self.other)
-            twin._trioraft.level = self.machine._trioraft.level
+            twin._trioraft.state.level = self.machine._trioraft.state.level
         answer = self.machine.apply(CallCodec().decode(payload), context)
         if twin is not None:
             assert twin.apply(CallCodec().decode(payload), context) == answer or self.other
@@ -162,7 +162,9 @@ class Group:
                     call = resolve(target.machine, message[1])
                     if message[2] is None and self.exchange.has_letters:
                         is_failed = isinstance(call, MessageFailure)
-                        is_needed = is_failed or target.machine._trioraft.level < LETTERS_LEVEL
+                        is_needed = (
+                            is_failed or target.machine._trioraft.state.level < LETTERS_LEVEL
+                        )
                         kept = message[1] if is_needed else None
                         message[2] = ReturnAddress(channel.target, kept, not is_failed).encode()
                     if isinstance(call, MessageFailure):

@@ -36,7 +36,7 @@ def begin(plan=None, **changes):
 
 def check(command, kind=Map, level=EXCHANGE_LEVEL):
     store = kind()
-    store._trioraft.group, store._trioraft.level = types.SimpleNamespace(id=1), level
+    store._trioraft.group, store._trioraft.state.level = types.SimpleNamespace(id=1), level
     return check_call(store, command)
 
 
@@ -112,7 +112,7 @@ def test_a_database_and_a_lower_level_get_no_entry(tmp_path):
 
 def test_an_entry_below_its_level_changes_nothing():
     group = Group(1, Account)
-    group.machine._trioraft.level = 3
+    group.machine._trioraft.state.level = 3
     with pytest.raises(VersionError, match="level 4"):
         group.entry("tick")
     assert group.exchange is None

@@ -148,7 +148,7 @@ async def boxes(nodes=1, groups=2, machine=Box, **options):
 
 
 def is_drained(box):
-    return not [*calls_of(box).exchange.channels.busy()]
+    return not [*calls_of(box).state.exchange.channels.busy()]
 
 
 def last_index(node, group_id):
@@ -345,7 +345,7 @@ async def test_an_absent_group_is_not_assumed_while_a_node_is_down(virtual_time)
 
 async def test_a_target_at_a_lower_feature_level_is_waited_for(virtual_time):
     async with boxes() as (cluster, a, b):
-        with patch.object(calls_of(b), "level", 3):
+        with patch.object(calls_of(b).state, "level", 3):
             await a.post(2, [0])
             await trio.sleep(3)
             assert "feature level" in stuck(cluster.nodes[1])["u#2"].error
@@ -401,7 +401,7 @@ async def test_a_channel_with_mismatched_ends_stops_until_it_is_closed(virtual_t
         await trio.sleep(2)
         assert b.items == []
         assert caplog.text.count("the messages to group 2 have stopped") == 1
-        birth = calls_of(a).exchange.channels.channel("u#2").birth
+        birth = calls_of(a).state.exchange.channels.channel("u#2").birth
         await replica_of(node, 1).propose("close", key="u#2", birth=birth, failure=None)
         await eventually(lambda: b.items == [1, 2] and not stuck(node), 1)
 
@@ -515,4 +515,4 @@ async def test_a_locked_participant_reports_a_deleted_coordinator(virtual_time, 
         await trio.sleep(3 * _courier.INQUIRY_INTERVAL)
         assert "group 1, no longer exists" in parts_of(node.up).node.lock_error(2)
         assert caplog.text.count("has locked the object") == 1
-        assert calls_of(b).exchange.transactions.locked() is not None
+        assert calls_of(b).state.exchange.transactions.locked() is not None

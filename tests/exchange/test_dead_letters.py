@@ -71,7 +71,7 @@ def strict(id):
 
 
 def letters(machine):
-    return dict(calls_of(machine).exchange.letters.oldest())
+    return dict(calls_of(machine).state.exchange.letters.oldest())
 
 
 def jobs(queue):
@@ -107,7 +107,7 @@ def test_a_failed_timer_is_kept_until_it_is_retried(is_strict):
 def test_a_failed_message_returns_to_its_sender(target, has_started):
     one, two = Group(1, Shop), strict(2) if target == "strict" else Group(2, Shop)
     if target == "old":
-        two.machine._trioraft.level = 4
+        two.machine._trioraft.state.level = 4
     one.call("post", 2, ["a", "b"])
     settle(one, two)
     found = letters(one.machine)
@@ -194,7 +194,7 @@ def test_the_bytes_of_dead_letters_are_limited_too(monkeypatch):
 
 def test_below_level_5_failures_are_only_counted_and_snapshots_are_unchanged():
     one, two = Group(1, Shop), Group(2, Small)
-    one.machine._trioraft.level = two.machine._trioraft.level = 4
+    one.machine._trioraft.state.level = two.machine._trioraft.state.level = 4
     one.call("later", 0, ["a"])
     one.call("enqueue", 2, [1, 2, 3])
     settle(one, two)
@@ -281,7 +281,7 @@ async def test_messages_wait_in_order_for_a_queue_without_filling_its_log(virtua
             async with queue.work() as job:
                 assert job.body == expected
         await eventually(lambda: is_drained(shop))
-        assert calls_of(shop).exchange.failed == 0
+        assert calls_of(shop).state.exchange.failed == 0
 
 
 @pytest.mark.parametrize("is_old", [False, True])
@@ -291,7 +291,7 @@ async def test_nodes_bring_failed_messages_back(virtual_time, monkeypatch, is_ol
     async with boxes(machine=Shop) as (cluster, a, b):
         await a.post(2, ["a"])
         await a.post_missing(2)
-        await eventually(lambda: is_drained(a) and calls_of(a).exchange.failed == 2)
+        await eventually(lambda: is_drained(a) and calls_of(a).state.exchange.failed == 2)
         assert [each.reason[0] for each in letters(a).values()] == ["ValueError", "VersionError"]
         await b.open()
         assert await replica_of(cluster.nodes[1], 1).propose("retry", ids=[1]) == [1]

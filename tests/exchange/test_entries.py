@@ -54,7 +54,7 @@ def test_a_failed_handler_is_not_reported_as_a_timer(groups):
 )
 def test_a_method_that_is_not_a_command_is_named(method, text):
     with pytest.raises(TypeError, match=f"pass a command, such as Shop.cancel, not {text}"):
-        defer(method, (), {}, Account()._trioraft)
+        defer(method, (), {}, Account()._trioraft.state)
 
 
 def test_a_timer_is_replaced_and_never_early(groups):
@@ -163,7 +163,9 @@ class Saved(Office):
 @pytest.mark.parametrize("kind", [Office, Saved])
 def test_a_trial_leaves_no_trace(kind):
     office, account, topics = Group(1, kind), Group(2, Account), []
-    office.machine._trioraft.parking = type("", (), {"notify": lambda *a: topics.append(a[2])})()
+    office.machine._trioraft.replica.parking = type(
+        "", (), {"notify": lambda *a: topics.append(a[2])}
+    )()
     office.call("remind")
     office.begin(7, (office, "everything"), (account, "add", 1))
 
@@ -198,7 +200,7 @@ def test_a_state_that_cannot_be_copied_aborts_unless_the_cause_is_local(raised, 
 
 def test_a_trial_does_not_restart_the_age_of_a_lease():
     lock, now = Group(1, Lock), [0.0]
-    lock.machine._trioraft.clock = lambda: now[0]
+    lock.machine._trioraft.replica.clock = lambda: now[0]
     lock.call("_take", "door", "ada", 1, 10.0, [])
     now[0] = 100.0
     lock.begin(7, (lock, "_take", "gate", "bob", 2, 10.0, []))

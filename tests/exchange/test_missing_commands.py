@@ -48,7 +48,7 @@ class Before(Base):
 def commands(group):
     """Return the summary's commands, which must be those that a restore finds."""
     found, rebuilt = (
-        summarize(each._trioraft.exchange, ()).commands
+        summarize(each._trioraft.state.exchange, ()).commands
         for each in (group.machine, restored(group.machine))
     )
     assert found == rebuilt

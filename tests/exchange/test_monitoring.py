@@ -215,7 +215,9 @@ async def test_a_blocking_object_is_read_only_between_commands():
     async with open_shops(SlowShop) as (manager, shop), trio.open_nursery() as nursery:
         group = manager.get_group(SHOP)
         nursery.start_soon(shop.hang)
-        while not (shop._trioraft.exchange and shop._trioraft.exchange.channels.backlog):
+        while not (
+            shop._trioraft.state.exchange and shop._trioraft.state.exchange.channels.backlog
+        ):
             await trio.sleep(0.001)
         try:
             assert [group.status().pending["messages"] for _ in range(3)] == [0, 0, 0]

@@ -143,7 +143,7 @@ def test_work_is_applied_once_or_dead_or_dropped_and_jobs_wait_in_order(seed):
     rng, queue = random.Random(seed), Group(QUEUE, Small, compare_every=20)
     plain, strict, old = senders = [Group(id, Moody, compare_every=20) for id in range(3)]
     strict.apply(STRICT_CALL)
-    old.machine._trioraft.level = 4  # it only echoes return addresses
+    old.machine._trioraft.state.level = 4  # it only echoes return addresses
     groups, network, asked, dropped, jobs, retries = [*senders, queue], [], {}, [], [], 0
 
     def take_job():

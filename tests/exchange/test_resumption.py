@@ -79,7 +79,7 @@ async def rings_after_a_power_cut(was_idle=False):
                 await become_idle()
             await leader.machines[1].set(2)
         followers = [node for node in cluster.running() if node is not leader]
-        assert [calls_of(node.machines[1]).exchange for node in followers] == [None, None]
+        assert [calls_of(node.machines[1]).state.exchange for node in followers] == [None, None]
         await restart_all(cluster, *(each for each in cluster.node_ids if each != leader.node_id))
         await trio.sleep(6)
         counts = rung(cluster, 1)
@@ -109,7 +109,7 @@ async def test_a_follower_that_stays_quiet_with_a_timer_is_not_idle(virtual_time
         await trio.sleep(0.5 if is_applied else 0)
         await cluster.crash(leader.node_id)
         await become_idle()
-        assert (calls_of(follower.machines[1]).exchange is not None) == is_applied
+        assert (calls_of(follower.machines[1]).state.exchange is not None) == is_applied
         await cluster.quit(follower.node_id)
         await cluster.start(follower.node_id, other.node_id)
         await eventually(lambda: rung(cluster, 1) == [1, 1], 30)
@@ -153,7 +153,7 @@ async def test_a_first_transaction_finishes_with_any_majority(virtual_time, retu
         await trio.sleep(10)
         assert open_groups(cluster) == [{1, 2}] * 2
         for machine in cluster.nodes[returning[0]].machines.values():
-            assert calls_of(machine).exchange.transactions.locked() is None
+            assert calls_of(machine).state.exchange.transactions.locked() is None
             assert await machine.add(0) == 1
 
 
@@ -239,12 +239,12 @@ async def test_a_transaction_of_unchanged_classes_finishes(virtual_time):
             await become_idle()
             # The coordinator has decided, and the participant does not know it yet.
             await manager.atomically(step(a.add, 1), step(b.add, 1))
-        assert calls_of(b).exchange.transactions.locked()
+        assert calls_of(b).state.exchange.transactions.locked()
         await restart_all(cluster)
         await trio.sleep(6)
         assert [{*node.machines} for node in cluster.running()] == [{1, 2}] * 3
         for machine in cluster.nodes[1].machines.values():
-            assert calls_of(machine).exchange.transactions.locked() is None
+            assert calls_of(machine).state.exchange.transactions.locked() is None
             assert await machine.add(0) == 2
 
 

@@ -29,7 +29,7 @@ def test_later_transactions_abort_before_they_lock_anything():
         one.results(8)
     settle(one, two)
     assert (one.lock, two.lock, one.call("add", 1)) == (None, None, 11)
-    assert [*calls_of(restored(one.machine)).exchange.transactions.unavailable] == [3]
+    assert [*calls_of(restored(one.machine)).state.exchange.transactions.unavailable] == [3]
     one.begin(9, (one, "add", 1), (two, "add", 1))
     settle(one, two)
     assert one.results(9) == [12, 11]
@@ -123,7 +123,7 @@ async def test_a_line_of_transactions_waits_for_one_timeout(virtual_time, has_ac
         await cluster.start(2)
         cluster.nodes[2].up.open(2, Account)
         await cluster.leader(2)
-        await eventually(lambda: not calls_of(a).exchange.transactions.unavailable, 10)
+        await eventually(lambda: not calls_of(a).state.exchange.transactions.unavailable, 10)
         if not has_accepted:
             assert await node.atomically(*steps) == (13, 12)
 

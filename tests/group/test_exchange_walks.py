@@ -80,7 +80,7 @@ async def test_large_results_of_timers_and_messages(kind, target):
             await trio.sleep(1)
         assert seen == {"encode_result": False}
         assert kind is StrictTable or table.log == [("report", True)] * 3
-        assert calls_of(world.replica(1).machine).exchange.failed == 0
+        assert calls_of(world.replica(1).machine).state.exchange.failed == 0
 
 
 async def test_the_line_continues_in_the_same_entry_after_a_large_result():

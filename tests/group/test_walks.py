@@ -312,7 +312,7 @@ async def test_a_strict_group_with_rolled_back_code_undoes_a_body_on_the_loop():
         with pytest.raises(trioraft.CommandFailedError):
             await stock.store(ROWS, "stop")
         assert BODIES[-1] == ("store", True)
-        assert calls_of(stock).is_strict
+        assert calls_of(stock).state.is_strict
         assert stock.rows == [1]
 
 

@@ -27,7 +27,7 @@ class Levels(Replicated):
 
     @command
     def note(self):
-        self.seen.append(calls_of(self).level)
+        self.seen.append(calls_of(self).state.level)
         return self.seen[-1]
 
     @of_library(1)

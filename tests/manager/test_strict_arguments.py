@@ -118,7 +118,7 @@ async def test_the_node_converts_commands_and_queries():
         assert await shop.place(str(ID), {"quantity": 2, "buyer": {"secret": "a"}}) == 2
         assert await replica.quantity(ID) == await shop.quantity(str(ID)) == 2
         assert (replica.orders[ID].buyer.secret, RUNS) == ("#a", ["a"])
-        assert calls_of(replica).fields["Order"] == ["buyer", "quantity"]
+        assert calls_of(replica).state.fields["Order"] == ["buyer", "quantity"]
         await shop.wait_change(await calls_of(replica).group.read_barrier() - 1)
         assert await shop.has(str(ID))
         with pytest.raises(WireError, match=r"new\.quantity.*Nothing is in the log"):
@@ -208,7 +208,7 @@ async def test_a_client_notices_that_the_level_has_risen():
         shop = client.open(1, Plain)
         order = Plain.place.body.annotations.converter("new").kind(quantity=1)
         await shop.place(ID, order)
-        calls_of(shop).level = 4
+        calls_of(shop).state.level = 4
         await trio.sleep(6)
         await shop.place(ID, order)
-        assert calls_of(shop).level == FEATURE_LEVEL
+        assert calls_of(shop).state.level == FEATURE_LEVEL

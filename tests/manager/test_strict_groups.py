@@ -110,7 +110,7 @@ async def test_a_new_group_raises_until_all_members_support_it():
                 callers.start_soon(bank.pay, "bob")
         await cluster.nodes[3].group().read_barrier()
         late = cluster.nodes[3].machines[1]
-        assert (calls_of(late).is_strict, late.accounts["bob"].balance) == (True, 10)
+        assert (calls_of(late).state.is_strict, late.accounts["bob"].balance) == (True, 10)
         nursery.cancel_scope.cancel()
 
 
@@ -135,7 +135,7 @@ async def test_the_first_call_of_a_client_is_undone(first):
         assert len(cluster.failures) == (first in ("timer", "message"))
         await cluster.settle()
         assert await bank.total() == 100
-        assert all(calls_of(cluster.on(node, "bank")).is_strict for node in cluster.node_ids)
+        assert all(calls_of(cluster.on(node, "bank")).state.is_strict for node in cluster.node_ids)
         await cluster.restart()
         with pytest.raises(CommandFailedError):
             await bank.pay("nobody")

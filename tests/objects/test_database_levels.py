@@ -84,7 +84,7 @@ async def test_a_restarted_database_knows_its_level_without_a_new_entry(
             await group.read_barrier()
         async with node(tmp_path, network, 1, {1, 2}) as group:
             await eventually(lambda: group.status().feature_level == FEATURE_LEVEL)
-            assert calls_of(group.machine).level == FEATURE_LEVEL
+            assert calls_of(group.machine).state.level == FEATURE_LEVEL
 
 
 async def test_a_failed_migration_stays_failed_when_a_corrected_script_replays_the_log(

@@ -158,5 +158,5 @@ def test_an_older_entry_may_compute_a_wide_row(tmp_path: Path, level: int) -> No
     call = Call("use", 1, {"code": lengths(f"SELECT {times('1')}, zeroblob(500000)")})
     assert open_answer(replica.apply(call), (), "use", 7) == [500_000]
     replica.store()
-    replica.machine._trioraft.level = 5
+    replica.machine._trioraft.state.level = 5
     assert_rejected_early(lambda: open_answer(replica.apply(call), (), "use", 7))

@@ -72,7 +72,7 @@ def shop(*scripts: str, **keywords: Any) -> Any:
 
 def start(directory: Path, *scripts: str, level: int = 1, **keywords: Any) -> Replica:
     replica = Replica(directory, shop(*scripts or [""], **keywords))
-    replica.machine._trioraft.level = level
+    replica.machine._trioraft.state.level = level
     return replica
 
 
@@ -523,7 +523,7 @@ def test_the_last_schema_statement_runs_unless_level_0_has_used_the_database(
 ) -> None:
     replica = start(tmp_path / "a", "INSERT INTO orders (id) VALUES (9) -- seed", level=0)
     replica.do("run", "INSERT INTO orders (id) VALUES (1)" if is_used else "SELECT 1")
-    replica.machine._trioraft.level = 1
+    replica.machine._trioraft.state.level = 1
     replica.store(b"session")
     assert replica.ask("SELECT id FROM orders") == [(1 if is_used else 9,)]
     assert list(replica.machine.stored_sessions()) == [b"session"]
@@ -554,7 +554,7 @@ class Shop(ReplicatedDatabase):
                 rows.append(str(error))
         return rows
 machine = Shop(directory)
-machine._trioraft.level = 0
+machine._trioraft.state.level = 0
 applied = machine.stored_index()
 for index, entry in list(enumerate(log, 1))[applied:]:
     call = Call("", 2, {}) if entry is None else Call("each", 1, Shop.each.body.pack(entry, {}))

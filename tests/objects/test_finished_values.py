@@ -264,7 +264,7 @@ async def test_revisions_with_a_tighter_rule_and_a_new_field_share_a_map():
 
 def sent(value, kind, level, *, is_strict=False):
     """Return the body of a job, as a command of a group at this level sends it."""
-    sender = calls_of(trioraft.Replicated())
+    sender = calls_of(trioraft.Replicated()).state
     sender.level, sender.is_strict = level, is_strict
     return unpack(decode_value(defer(Queue[kind].put, (value,), {}, sender))[1][0])
 

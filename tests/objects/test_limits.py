@@ -147,7 +147,7 @@ async def test_a_sharded_map_rejects_a_bad_key_like_a_map(key: Any) -> None:
 async def test_the_deepest_value_of_a_map_is_usable(level: int) -> None:
     store, value = Map[Any](), nested(56)
     OneLog(store)
-    store._trioraft.level = level
+    store._trioraft.state.level = level
     with pytest.raises(WireError, match="argument 'value' of Map.put.*more than 56 deep"):
         await store.put("key", [value])
     await store.put("key", value)
@@ -256,7 +256,7 @@ async def test_an_item_larger_than_a_record_is_split(
     assert_survives_a_snapshot(machine, Wrapping())
     with pytest.raises(WireError, match="lacks its last part"):
         Wrapping().restore(iter(records[:-1]))
-    machine._trioraft.level = 0
+    machine._trioraft.state.level = 0
     assert len(list(machine.snapshot())) == 2, "an old replica could not read the parts"
 
 
@@ -266,7 +266,7 @@ async def test_an_item_larger_than_a_record_is_split(
 def fingerprint(make: Any) -> str:
     """Hash the answers, the snapshot and the digests of a fixed series of commands at level 0."""
     rng, machine, hashed = random.Random(0), make(), hashlib.sha256()
-    machine._trioraft.level = 0
+    machine._trioraft.state.level = 0
     values = [1, "ü" * 9, {"a": [b"x"]}, SortedDict([("k", "v" * 99)]), nested(50)]
     choices: dict[str, list[Any]] = {
         "key": ["a", "b", "c"] if make is Map else [1, 2],
@@ -301,7 +301,7 @@ def test_level_0_computes_what_the_previous_release_did(make: Any, expected: str
 async def test_level_0_keeps_the_depth_of_the_results_of_commands() -> None:
     machine = Wrapping()
     OneLog(machine)
-    machine._trioraft.level = 0
+    machine._trioraft.state.level = 0
     with pytest.raises(ResultError, match="more than 56 deep"):
         await machine.keep(nested(56), 1)
     assert await machine.get() == [nested(56)]

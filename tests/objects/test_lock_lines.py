@@ -92,7 +92,7 @@ async def test_waiters_are_served_in_order_for_three_entries_each(virtual_time, 
         assert await entries(cluster) - before <= 3 * len(owners)
         await cluster.check_replicas()
         assert (lock._trioraft_lines, lock._trioraft_tickets) == ({}, 0)
-        assert calls_of(lock).local._times == {}
+        assert calls_of(lock).replica.local._times == {}
 
 
 async def test_idle_waiters_write_nothing_and_leave_together(virtual_time) -> None:
@@ -199,12 +199,12 @@ async def test_a_jump_of_the_wall_clock_frees_nothing(
 async def test_ages_start_again_when_a_snapshot_is_restored(virtual_time) -> None:
     lock = Lock()
     OneLog(lock)
-    calls_of(lock).clock = trio.current_time
+    calls_of(lock).replica.clock = trio.current_time
     for key in (1, 2):
         await lock._trioraft_acquire("", str(key), key, TTL, True, None)
     await trio.sleep(TTL)
     lock.restore(through_bytes(lock.snapshot()))
-    assert (await lock.waiters(), calls_of(lock).unknown) == (["2"], [])
+    assert (await lock.waiters(), calls_of(lock).replica.unknown) == (["2"], [])
     await trio.sleep(1.25 * TTL - 0.1)
     assert (await lock._trioraft_turn("", 2, False))["overdue"] == []
     await trio.sleep(0.2)

@@ -131,7 +131,7 @@ async def test_a_read_only_client_sees_no_expired_key() -> None:
     assert (await sessions.get("a"), await sessions.remaining_ttl("a")) == (None, None)
     assert (await sessions.scan(), await sessions.get_many(["a"])) == (([], None), {})
     assert len(await changes_of(sessions, after=0)) == 1
-    sessions._trioraft.level = 4
+    sessions._trioraft.state.level = 4
     assert await sessions.get("a") == 1, "an older replica can only return the last state"
     assert len(await changes_of(sessions, after=0)) == 1
 

@@ -108,7 +108,7 @@ async def test_typed_values_are_converted() -> None:
 async def test_an_older_group_rejects_the_call(virtual_time: None) -> None:
     users = Map[int]()
     OneLog(users)
-    calls_of(users).level = 2
+    calls_of(users).state.level = 2
     with pytest.raises(VersionError, match=r"Map.put_many\(\) needs feature level 3"):
         await users.put_many({"a": 1})
 

@@ -125,7 +125,7 @@ async def test_a_sharded_map_converts_typed_values() -> None:
 async def test_an_older_group_can_only_read_the_ttl(virtual_time: None) -> None:
     store = Map[int]()
     log = OneLog(store)
-    calls_of(store).level = 4
+    calls_of(store).state.level = 4
     for name in "increment", "replace", "touch", "delete_prefix", "ephemeral":
         call = getattr(store, name)(*["a"] if name == "delete_prefix" else ["a", 1])
         with pytest.raises(VersionError, match=rf"Map.{name}\(\) needs feature level 5"):
@@ -190,7 +190,9 @@ async def test_renewals_outlast_a_leader_and_wake_nobody(monkeypatch: pytest.Mon
         async with store.ephemeral("a", 1, ttl=20) as version:
             assert await anext(watch) == (version, "a", 1)
             with monkeypatch.context() as patch, trio.move_on_after(30):
-                patch.setattr(type(calls_of(store)), "notify", lambda *call: topics.append(call[2]))
+                patch.setattr(
+                    type(calls_of(store).replica), "notify", lambda *call: topics.append(call[2])
+                )
                 await anext(watch)
             assert not topics
             await store.replace("a", 2)

@@ -121,12 +121,12 @@ async def test_a_subclass_keeps_its_names(base: Any, form: str, is_mixin: bool) 
             store = type("Old", (base,), members)()
         log = OneLog(store)
         store.restore(through_bytes(store.snapshot()))
-        calls_of(store).level = 4
+        calls_of(store).state.level = 4
         found = getattr(store, name) if form == "attribute" else getattr(store, name)()
         assert (await found if form in {"command", "query"} else found) == "mine"
         assert [store.codec.decode(each).name for each in log.log] == [name] * (form == "command")
 
-        calls_of(store).level = 5
+        calls_of(store).state.level = 5
         async with Map.ephemeral(store, "a", 1):
             for method in Map.increment, Map.replace, Map.touch:
                 assert await method.__get__(store)("a", 5)

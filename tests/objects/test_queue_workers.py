@@ -16,20 +16,20 @@ from tests.replicated.kit import OneLog
 from trioraft import ConfigError, GroupConfig, command, connect
 from trioraft.objects import Job, Queue
 from trioraft.objects._dispatch import LogClock
-from trioraft.replicated import Calls
+from trioraft.replicated._calls import ObjectReplica
 from trioraft.testing import raft_cluster
 
 
 @pytest.fixture
 def runs(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     """Count the queries that replicas run."""
-    counts, run = Counter[str](), Calls.run
+    counts, run = Counter[str](), ObjectReplica.run
 
-    def count(calls: Calls, body: Any, arguments: Any, context: Any, *rest: Any) -> Any:
+    def count(calls: ObjectReplica, body: Any, arguments: Any, context: Any, *rest: Any) -> Any:
         counts["queries"] += context is None
         return run(calls, body, arguments, context, *rest)
 
-    monkeypatch.setattr(Calls, "run", count)
+    monkeypatch.setattr(ObjectReplica, "run", count)
     return counts
 
 

@@ -27,10 +27,10 @@ async def test_a_resumed_watch_misses_nothing(short_history: None, number: int) 
     rng, store, changes = random.Random(number), Map[int](), list[Any]()
     log, rescued = OneLog(store), 0
     prefixes = ["", "a", "a/", "ab", "m/", "é", "z" * 70 + "1", "z" * 70 + "2", "never"]
-    calls_of(store).level = 2
+    calls_of(store).state.level = 2
     for step in range(120):
         if step == 15:
-            calls_of(store).level = 3
+            calls_of(store).state.level = 3
         if step % 10 == 0:
             busy = rng.sample(prefixes[1:-1], 2)
         if step == 60:
@@ -60,7 +60,7 @@ async def test_a_resumed_watch_misses_nothing(short_history: None, number: int) 
 async def test_an_older_level_stores_nothing_new(short_history: None) -> None:
     store = Map[int]()
     OneLog(store)
-    calls_of(store).level, names = 2, {*vars(store)}
+    calls_of(store).state.level, names = 2, {*vars(store)}
     for number in range(20):
         await store.put("a", number)
     assert ({*vars(store)}, store._changes[20]) == (names, ("a", 19))

@@ -322,7 +322,7 @@ async def test_a_thread_finishes_a_batch(cause, monkeypatch):
         if cause == "time":
             monkeypatch.setattr(_entries, "SLICE_SECONDS", 0)
         if cause == "restart":  # on one replica only
-            slow = calls_of(cluster.on(1))
+            slow = calls_of(cluster.on(1)).replica
             monkeypatch.setattr(_journal, "_WEIGH_SECONDS", -1)
             monkeypatch.setattr(
                 _journal.Journal,

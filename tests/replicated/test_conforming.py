@@ -227,6 +227,6 @@ def test_inside_a_command_arguments_are_only_checked(case):
 def test_the_keyword_alone_does_not_change_how_a_command_is_applied():
     group = Group(1, Planner)
     group.call("plan", "dict")
-    assert not calls_of(group.machine).is_strict
+    assert not calls_of(group.machine).state.is_strict
     [(_, timer)] = group.exchange.timers.earliest()
     assert group.apply(resolve(group.machine, timer.call)) == repr((BUYER, None, 0.0))

@@ -175,7 +175,7 @@ def test_a_deferred_call_is_checked_when_it_is_due_and_not_in_the_command():
     local = LocalObject(Bank())
     assert local.call(local.object.later, -5) is None
     for args, named in [((-5,), "greater than 0"), ((5, 2, 3), "fees[1]")]:
-        deferred = defer(Bank.withdraw, args, {}, local.object._trioraft)
+        deferred = defer(Bank.withdraw, args, {}, local.object._trioraft.state)
         assert named in resolve(local.object, deferred).text
 
 

@@ -83,7 +83,7 @@ async def test_a_new_field_at_its_default_works_before_the_upgrade():
     assert (new.orders, old.orders) == ([new_order()] * 2, [old_order()] * 2)
     copies = [new, restored(Old, new), restored(New, old), replayed(New, group.log)]
     assert all(each.digest()() == old.digest()() for each in copies)
-    assert all(calls_of(each).fields == calls_of(old).fields != {} for each in copies)
+    assert all(calls_of(each).state.fields == calls_of(old).state.fields != {} for each in copies)
     assert new.orders[0].tags is not new.orders[1].tags
 
 
@@ -93,7 +93,7 @@ async def test_a_new_field_at_its_default_works_before_the_upgrade():
 async def test_a_new_field_or_member_takes_effect_at_the_upgrade(fields, name):
     group, new, old = await mixed_group()
     join_group(client := make_stub(New), group)
-    calls_of(client).version, calls_of(client).level = 1, 2
+    calls_of(client).state.version, calls_of(client).state.level = 1, 2
     for caller in (new, client):
         with pytest.raises(VersionError, match=rf"{name} is new.*call upgrade\(\)"):
             await caller.place(new_order(**fields))

@@ -130,7 +130,7 @@ class Other(Replicated):
 
 def at_level(level, *machines):
     for machine in machines:
-        calls_of(machine).level = level
+        calls_of(machine).state.level = level
     return OneLog(*machines)
 
 
@@ -231,13 +231,13 @@ async def test_below_its_level_a_finished_value_is_neither_sent_nor_decoded(virt
 @pytest.mark.parametrize(("level", "tag"), [(4, ARGUMENT), (5, FINISHED)])
 def test_a_commit_packs_its_timers_for_the_level_of_its_trial(level, tag):
     one, two = (Group(id, keeper(Size)) for id in (1, 2))
-    calls_of(one.machine).level = level
+    calls_of(one.machine).state.level = level
     step = one.pack("forward", Size.SMALL, 2)
     arguments = one.machine._trioraft_methods["forward"].body.for_level(step.arguments, level)
     plan = [[1, [CallCodec().encode(step._replace(arguments=arguments))]]]
     plan.append([2, [CallCodec().encode(two.pack("take", Size.SMALL))]])
     one.entry("begin", key=1, plan=plan, is_atomic=True)
-    calls_of(one.machine).level = 5
+    calls_of(one.machine).state.level = 5
     one.deliver(two)
     two.deliver(one)
     [(_, timer)] = one.exchange.timers.earliest()
@@ -278,7 +278,7 @@ async def test_old_code_drops_the_derived_attributes_that_it_cannot_hold(slots):
     assert vars(kinds[0].seen[0]) == vars(new("a"))
     assert kinds[1].seen == [old("a")]
     assert not hasattr(kinds[1].seen[0], "cost")
-    sender = calls_of(group.machines[0])
+    sender = calls_of(group.machines[0]).state
     calls = [defer(keeper(kind).take, (kind("a" * 5000),), {}, sender) for kind in (old, new)]
     assert [*map(size_of, calls)] == [4096, 4096]
 

@@ -47,7 +47,7 @@ def holder(annotation, level=5):
         def last(self) -> annotation:
             return self.values[-1]
 
-    calls_of(machine := Holder()).level = level
+    calls_of(machine := Holder()).state.level = level
     return machine, OneLog(machine)
 
 
@@ -145,7 +145,7 @@ async def test_an_index_of_copies_is_built_again():
 
 def sent(method, value, *, is_strict=False):
     """Return a packed argument, as a command sends it."""
-    sender = calls_of(Replicated())
+    sender = calls_of(Replicated()).state
     sender.is_strict = is_strict
     return decode_value(defer(method, (value,), {}, sender))[1][0]
 

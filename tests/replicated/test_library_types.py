@@ -198,7 +198,7 @@ async def test_a_registered_conversion_comes_first_at_every_level():
     register_type(IPv4Address, int, encode=int, decode=IPv4Address)
     OneLog(keeper := keeper_of(IPv4Address)[0]())
     for level in (4, 5):
-        calls_of(keeper).level = level
+        calls_of(keeper).state.level = level
         assert await call_by_name(keeper, "keep", [1], {}) == 1
         assert restored(keeper).last == IPv4Address(1)
 
@@ -333,21 +333,21 @@ class Located:
 @pytest.mark.parametrize(("kind", "value"), [(Path, Path("a")), (Located, Located(Path("a")))])
 async def test_an_argument_needs_level_5(kind, value, virtual_time):
     log = OneLog(keeper := keeper_of(kind)[0]())
-    calls_of(keeper).level = 4
+    calls_of(keeper).state.level = 4
     with pytest.raises(WireError, match=r"level 5.*paths"):
         await keeper.keep(value)
     assert log.log == []
     call = Call("keep", 1, type(keeper).keep.body.pack((value,), {}))
     with pytest.raises(RaftError, match=r"level 5|PosixPath|'Path'"):
         check_call(keeper, keeper.codec.encode(call))
-    calls_of(keeper).level = 5
+    calls_of(keeper).state.level = 5
     replay(keeper, keeper.codec.encode(call), 1)
     assert keeper.last == value
 
 
 def test_a_snapshot_needs_level_5():
     keeper = keeper_of(Path)[0]()
-    keeper.last, calls_of(keeper).level = Path("a"), 4
+    keeper.last, calls_of(keeper).state.level = Path("a"), 4
     with pytest.raises(WireError, match=r"'last'.*PosixPath"):
         list(keeper.snapshot())
 

@@ -47,7 +47,7 @@ class Tally(Replicated):
 
 def client():
     join_group(stub := make_stub(Tally), OneLog(Tally()))
-    calls_of(stub).version = 1
+    calls_of(stub).state.version = 1
     return stub
 
 

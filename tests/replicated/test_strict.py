@@ -84,7 +84,7 @@ def run(local, function):
 
 def trial(machine, function):
     step = CallCodec().encode(Call("do", 1, {"action": action(function)}))
-    transactions = calls_of(machine).begin_exchange().transactions
+    transactions = calls_of(machine).replica.begin_exchange().transactions
     return failure_in(transactions._try((step,), ApplyContext(7, 1, 1, 1, 0.0))[0])
 
 
@@ -285,9 +285,9 @@ def test_c_code_works_on_a_copy_of_a_dict():
 def test_a_dict_that_is_no_longer_an_attribute_is_released():
     local = LocalObject(Strict())
     run(local, lambda self: self.accounts["a"].notes.clear())
-    assert local.object._trioraft.journal._fronts
+    assert local.object._trioraft.replica.journal._fronts
     run(local, lambda self: delattr(self, "accounts"))
-    assert not local.object._trioraft.journal._fronts
+    assert not local.object._trioraft.replica.journal._fronts
 
 
 def test_a_top_level_dict_is_a_result_and_an_argument():
@@ -332,7 +332,7 @@ def test_the_history_of_deletes_is_bounded():
     local = LocalObject(Strict())
     for _ in range(50):
         run(local, lambda self: self.accounts.update(a=self.accounts.pop("a")))
-    (front,) = local.object._trioraft.journal._fronts.values()
+    (front,) = local.object._trioraft.replica.journal._fronts.values()
     assert len(front._history or ()) <= 20
 
 
@@ -357,18 +357,21 @@ def test_timers_messages_and_notifications_are_undone():
 
     local = LocalObject(Strict())
     calls = calls_of(local.object)
-    calls.parking = Woken()
+    calls.replica.parking = Woken()
     with pytest.raises(ValueError, match="late"):
         run(local, fail)
-    assert calls.exchange is None
+    assert calls.state.exchange is None
     run(local, lambda self: act(self, "kept"))
-    before = calls.exchange.freeze()
+    before = calls.state.exchange.freeze()
     with pytest.raises(ValueError, match="late"):
         run(local, fail)
-    assert calls.exchange.freeze() == before
-    assert ([*calls.exchange.timers.ids], calls.exchange.channels.backlog) == (["kept"], 1)
-    assert calls.exchange.senders
-    assert calls.parking.topics == ["kept"]
+    assert calls.state.exchange.freeze() == before
+    assert ([*calls.state.exchange.timers.ids], calls.state.exchange.channels.backlog) == (
+        ["kept"],
+        1,
+    )
+    assert calls.state.exchange.senders
+    assert calls.replica.parking.topics == ["kept"]
 
 
 # --- becoming strict -----------------------------------------------------------------------------
@@ -394,7 +397,7 @@ async def test_the_error_says_whether_changes_stay():
 @pytest.mark.parametrize(("level", "balance"), [(4, 11), (5, 1)])
 def test_the_entry_decides_and_not_the_keyword(level, balance):
     for machine in (Plain(), Strict()):
-        calls_of(machine).level = level
+        calls_of(machine).state.level = level
         replay(machine, CallCodec().encode(STRICT_CALL), 1)
         assert is_refusal(replay(machine, CallCodec().encode(call_of(fail_late)), 2))
         assert machine.accounts["a"].balance == balance
@@ -411,7 +414,7 @@ async def test_an_upgrade_names_a_value_that_could_not_be_undone():
     replay(machine, CallCodec().encode(unsupported), 1)
     with pytest.raises(CommandFailedError, match=r"'rows'.*defaultdict"):
         await machine.upgrade()
-    assert not calls_of(machine).is_strict
+    assert not calls_of(machine).state.is_strict
 
 
 @pytest.mark.parametrize("is_converted", [True, False])
@@ -429,21 +432,21 @@ async def test_an_upgrade_names_keys_that_calls_could_no_longer_reach(is_convert
     else:
         with pytest.raises(CommandFailedError, match=r"'by_id'.* UUID.*migration"):
             await machine.upgrade()
-    assert calls_of(machine).is_strict == is_converted
+    assert calls_of(machine).state.is_strict == is_converted
 
 
 async def test_snapshots_store_whether_a_group_is_new_or_strict():
     def restored(machine, kind=Strict):
         twin = kind()
         twin.restore(through_bytes(machine.snapshot()))
-        return calls_of(twin).is_new, calls_of(twin).is_strict
+        return calls_of(twin).replica.is_new, calls_of(twin).state.is_strict
 
     machine = Strict()
     OneLog(machine)
     assert restored(Plain()) == (False, False)
-    calls_of(machine).level = 4
+    calls_of(machine).state.level = 4
     assert restored(machine) == (True, False)
-    calls_of(machine).level = 5
+    calls_of(machine).state.level = 5
     await machine.later({})
     assert restored(machine) == restored(machine, Plain) == (False, True)
 
@@ -488,7 +491,7 @@ async def test_a_migration_changes_values_in_place_once_or_never(strict, fails):
 
 def test_a_query_step_changes_nothing_in_a_strict_group():
     machine, step = LocalObject(Strict()).object, CallCodec().encode(Call("take", 0, {}))
-    transactions = calls_of(machine).begin_exchange().transactions
+    transactions = calls_of(machine).replica.begin_exchange().transactions
     assert not is_refusal(transactions._try((step,), ApplyContext(7, 1, 1, 1, 0.0))[0])
     assert machine.rows == Plain().rows
 
@@ -520,7 +523,7 @@ def test_a_trial_keeps_a_shared_value_of_a_sorted_dict_shared():
 @pytest.mark.parametrize(("level", "balance"), [(4, 0), (5, 4)])
 def test_an_old_trial_replays_as_it_ran(level, balance):
     machine = Plain()
-    calls_of(machine).level = level
+    calls_of(machine).state.level = level
     trial(machine, lambda self: setattr(self.tree["a"], "balance", 0))
     assert machine.tree["a"].balance == balance
 

@@ -294,7 +294,7 @@ def test_a_node_rejects_what_would_stop_its_replicas(parts):
 
 async def test_below_level_2_nothing_typed_is_written(virtual_time):
     group = OneLog(shop := Shop())
-    calls_of(shop).level = 1
+    calls_of(shop).state.level = 1
     for call in (shop.place(Order([TEA])), shop.get(uuid4())):
         with pytest.raises(trioraft.VersionError, match="typed arguments needs feature level 2"):
             await call

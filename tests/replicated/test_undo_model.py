@@ -273,7 +273,7 @@ def test_state_order_and_views_equal_a_model(seed, part, is_strict):
     rng, machine, model, views = random.Random(f"{seed} {part}"), Subject(), State(), []
     if is_strict:
         begin_journal(machine)
-    transactions = calls_of(machine).begin_exchange().transactions
+    transactions = calls_of(machine).replica.begin_exchange().transactions
     for index in range(1, 150):
         steps = [(rng.getrandbits(32), rng.random() < 0.25) for _ in range(rng.randint(1, 3))]
         encoded = [
@@ -298,4 +298,4 @@ def test_state_order_and_views_equal_a_model(seed, part, is_strict):
         restored = Subject()
         restored.restore(through_bytes(view))
         assert show_state(restored) == expected
-        assert calls_of(restored).is_strict == is_strict
+        assert calls_of(restored).state.is_strict == is_strict

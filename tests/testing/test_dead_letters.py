@@ -129,7 +129,7 @@ async def test_a_timer_behind_waiting_messages_is_not_stuck(
         await cluster.object.enqueue([*range(8)])
         await cluster.object.enqueue_later([8])
         await cluster.delivered()
-        assert len(calls_of(cluster.on(1)).exchange.timers) == 1
+        assert len(calls_of(cluster.on(1)).state.exchange.timers) == 1
 
 
 async def test_a_queue_that_has_room_must_accept_its_messages(
@@ -163,4 +163,6 @@ def test_check_accepts_failures_and_a_full_queue() -> None:
 def test_a_local_object_takes_a_timer_that_is_due_in_the_past() -> None:
     local = LocalObject(Desk(), time=50)
     local.call(local.object.start)
-    assert [timer.due for _, timer in calls_of(local.object).exchange.timers.earliest()] == [50]
+    assert [timer.due for _, timer in calls_of(local.object).state.exchange.timers.earliest()] == [
+        50
+    ]

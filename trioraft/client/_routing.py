@@ -445,10 +445,10 @@ class RoutedGroup:
                 f"group {self._label} has a {info['class']}, but was opened as {own}: use the class"
                 f" that {'it was created with' if self.name else 'the nodes pass to add_group'}"
             )
-        calls = calls_of(self._stub)
-        calls.version = max(calls.version, info["version"])
-        calls.level = max(calls.level, info.get("feature_level", 0))
-        calls.is_strict |= info.get("is_strict", False)
+        state = calls_of(self._stub).state
+        state.version = max(state.version, info["version"])
+        state.level = max(state.level, info.get("feature_level", 0))
+        state.is_strict |= info.get("is_strict", False)
         self._batch_bytes = info.get("batch_bytes", 0)
 
     async def member(self) -> Link:

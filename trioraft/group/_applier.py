@@ -152,7 +152,7 @@ class Applier:
         self.walk: Offload | None = None
         """Set while a non-blocking state machine runs in a worker thread."""
         if self._calls is not None and not machine.blocking:
-            self._calls.may_postpone = True
+            self._calls.replica.may_postpone = True
         self.applied_index: Index = 0
         self.level = 0
         """The group's feature level as of `applied_index`."""
@@ -254,13 +254,15 @@ class Applier:
     @property
     def numbers(self) -> Numbering:
         """The call numbers. Those of a plain state machine are its log indexes."""
-        numbers: Numbering = Numbering() if self._calls is None else self._calls.numbers
+        numbers: Numbering = Numbering() if self._calls is None else self._calls.state.numbers
         return numbers
 
     @property
     def positions(self) -> Numbering:
         """What `tail` counts in: call numbers if calls may share an entry, or else log indexes."""
-        return self.numbers if self._calls is not None and self._calls.is_strict else Numbering()
+        return (
+            self.numbers if self._calls is not None and self._calls.state.is_strict else Numbering()
+        )
 
     def begin_walk(self) -> Offload:
         """Run the next batch, and the queries before it, in a worker thread."""
@@ -397,7 +399,9 @@ class Applier:
         if self.runner.commands:  # `_note_pace`, inlined
             self._paces = self._paces[1], (now - begun) / self.runner.commands
             self.runner.commands = 0
-        if self._calls is not None and self._calls.exchange is not None:  # `_note_change`, inlined
+        if (
+            self._calls is not None and self._calls.state.exchange is not None
+        ):  # `_note_change`, inlined
             self._host.exchange_changed(self._key.group_id)
 
     def _postpone(self, entry: Entry, postponed: Postponed) -> None:
@@ -406,7 +410,7 @@ class Applier:
         """
         walk = self.begin_walk()
         walk.entry, walk.resume = entry, postponed.resume
-        if postponed.resume is None and self._calls.is_strict and (walkable := self.walkable):
+        if postponed.resume is None and self._calls.state.is_strict and (walkable := self.walkable):
             walk.begin_survey(walkable)  # the command may build a large value
         # The state may be ahead of `applied_index` already.
         self._is_busy, self._moved_at = True, trio.current_time()
@@ -421,7 +425,7 @@ class Applier:
             self.walk = walk if walk.is_lasting else None
 
     def _note_change(self) -> None:
-        if self._calls is not None and self._calls.exchange is not None:
+        if self._calls is not None and self._calls.state.exchange is not None:
             self._host.exchange_changed(self._key.group_id)
 
     def note_slow(self, seconds: float, method: str, argument: Any) -> None:

@@ -205,7 +205,7 @@ class Driver:
         self._replay: ReplayCheck | None = None
         calls = getattr(machine, "_trioraft", None)  # only a replicated object has it
         if calls is not None and host.replay is not None and replays_user_code(machine):
-            self._replay = calls.replay = ReplayCheck(host.replay, self, durable)
+            self._replay = calls.replica.replay = ReplayCheck(host.replay, self, durable)
         log.attach(self)
 
     def _make_requests(self, shared: Shared) -> Requests:

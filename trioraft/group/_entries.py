@@ -102,12 +102,12 @@ class EntryRunner:
 
         def run(command: bytes) -> Result:
             nonlocal now
-            if now >= end and calls.may_postpone:
+            if now >= end and calls.replica.may_postpone:
                 raise Postponed
             numbers.place = self.sessions.batch_place
             result = self.run_command(entry, command)
             before, now = now, perf_counter()
-            if now - before >= SLOW_SECONDS and calls.may_postpone:
+            if now - before >= SLOW_SECONDS and calls.replica.may_postpone:
                 code = self._machine._trioraft_code("apply", self._codec.decode(command))
                 self.note_blocked(code, now - before)
             return result
@@ -149,7 +149,7 @@ class EntryRunner:
         if (
             len(payload) > LONG_BYTES
             and self._calls
-            and self._calls.may_postpone
+            and self._calls.replica.may_postpone
             and is_long(payload)
         ):
             raise Postponed

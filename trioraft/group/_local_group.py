@@ -87,7 +87,7 @@ class LocalGroup:
         """Return the replica's parked queries, and start recording notifications for them."""
         applier = self._driver.applier
         if applier.parking is None:
-            applier.parking = self._machine._trioraft.parking = Parking()
+            applier.parking = self._machine._trioraft.replica.parking = Parking()
         return applier.parking
 
     @property
@@ -182,7 +182,7 @@ class LocalGroup:
 
     def _own_batch_bytes(self) -> int:
         """Like `Requests.batch_bytes`, but a leader does not collect calls that it would split."""
-        is_split_here = self._driver.is_leader and not self._machine._trioraft.is_strict
+        is_split_here = self._driver.is_leader and not self._machine._trioraft.state.is_strict
         return 0 if is_split_here else self._driver.requests.batch_bytes()
 
     async def code_versions(self) -> dict[NodeId, int | None]:

@@ -117,7 +117,7 @@ class Requests:
         """Return the size limit of the batches that this node takes, or 0 if it takes none."""
         machine = self._machine
         # Slow commands would wait for each other. In one entry, they would also look like a stall.
-        if self.levels is None or machine.blocking or not machine._trioraft.may_batch:
+        if self.levels is None or machine.blocking or not machine._trioraft.replica.may_batch:
             return 0
         return min(BATCH_BYTES_MAX, self._core.config.entry_bytes_max)
 
@@ -263,7 +263,11 @@ class Requests:
                 payload = levels.fit(payload)
             else:
                 check_entry(payload)
-            if levels is not None and is_batch(payload) and not self._machine._trioraft.is_strict:
+            if (
+                levels is not None
+                and is_batch(payload)
+                and not self._machine._trioraft.state.is_strict
+            ):
                 for entry, part in self._split(payload, token):
                     self._propose(kind, entry, part)
                 return

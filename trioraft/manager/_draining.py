@@ -65,13 +65,13 @@ async def drain(parts: NodeParts, group_id: GroupId) -> bool:
     group = parts.replicas.get(group_id)
     if not isinstance(group.machine, Replicated):
         return False
-    calls, replica, pause = calls_of(group.machine), Replica(driver_of(group)), _PAUSE_MIN
+    state, replica, pause = calls_of(group.machine).state, Replica(driver_of(group)), _PAUSE_MIN
     try:
         with trio.move_on_after(DRAIN_TIMEOUT):
             while True:
                 try:
                     await replica.catch_up()
-                    if calls.exchange is None or await replica.propose(
+                    if state.exchange is None or await replica.propose(
                         "drain", seconds=DRAIN_TIMEOUT
                     ):
                         break

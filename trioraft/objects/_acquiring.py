@@ -296,7 +296,7 @@ class _Request:
 
         async def leave() -> None:
             nonlocal was_held
-            if places._trioraft.level >= REVOKE_LEVEL:
+            if places._trioraft.state.level >= REVOKE_LEVEL:
                 was_held = await places._trioraft_leave(self._name, self.key)
             else:
                 await places._leave(self._name, self.key)
@@ -307,13 +307,13 @@ class _Request:
     async def _acquire(self) -> tuple[float, Grant] | None:
         """Return None at the deadline."""
         calls = self._places._trioraft
-        if calls.level < LINE_LEVEL:  # a new client or replica does not know the level yet
+        if calls.state.level < LINE_LEVEL:  # a new client or replica does not know the level yet
             group = calls.check("hold")
             group.loop_guard.check(f"{type(self._places).__name__}.hold")
             await group.retry(group.read_barrier)
-        if calls.level < LINE_LEVEL:
+        if calls.state.level < LINE_LEVEL:
             taken = await self._wait_unordered(until_level=LINE_LEVEL)
-            if taken is not None or calls.level < LINE_LEVEL:
+            if taken is not None or calls.state.level < LINE_LEVEL:
                 return taken
         self.callers.waiting.add(self.key)
         try:
@@ -412,7 +412,7 @@ class _Request:
                 await release_lease(partial(places._leave, name, self.key), self.ttl)  # noqa: ASYNC102  # shielded
                 raise
             overdue, until = None, math.inf
-            while overdue is None and places._trioraft.level < until_level:
+            while overdue is None and places._trioraft.state.level < until_level:
                 if checks and trio.current_time() >= self._deadline:
                     return None
                 await changes.wait(min(until, self._deadline) if checks else math.inf)

@@ -65,7 +65,7 @@ def check_key(key: object) -> None:
 
 def page_bytes_max(machine: Replicated) -> int:
     """Return the size limit that makes a page of several items fit into one frame."""
-    group, running = machine._trioraft.group, machine._trioraft.running
+    group, running = machine._trioraft.group, machine._trioraft.replica.running
     if running is not None and running.context is not None:
         return PAGE_BYTES - _ENVELOPE_BYTES  # a step must not depend on one replica's settings
     # A frame holds the largest entry of the group, and is never smaller than 1 MiB.

@@ -88,7 +88,7 @@ class MapContents(Generic[V]):
         return bool(Map.delete.body.function(self._writable(), key))
 
     def _now(self) -> float:
-        if self._store._trioraft.running is None:
+        if self._store._trioraft.replica.running is None:
             raise RuntimeError(
                 "MapContents is for the bodies of the map's commands and queries: elsewhere, call"
                 " the methods of the map"
@@ -96,7 +96,7 @@ class MapContents(Generic[V]):
         return _map_reads.estimate(self._store)
 
     def _writable(self) -> Map[V]:
-        running = self._store._trioraft.running
+        running = self._store._trioraft.replica.running
         if running is None or running.context is None:
             raise RuntimeError(
                 "only a command of the map can change its MapContents: mark the method with"
@@ -107,7 +107,7 @@ class MapContents(Generic[V]):
     def _encode(self, key: str, value: object) -> Any:
         check_key_size(key)
         if self._values is not None:
-            value = self._values.encode(value, "value", self._store._trioraft)
+            value = self._values.encode(value, "value", self._store._trioraft.state)
         plain = _copy(value)
         # No entry has carried this value, so nothing else ensures that a response can.
         if (size := logical_size((key, plain))) > KEY_BYTES_MAX:

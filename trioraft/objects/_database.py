@@ -201,7 +201,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
         self._trioraft_batch = list[tuple[Call, ApplyContext]]()
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if name != "_trioraft" and self._trioraft.running is not None:
+        if name != "_trioraft" and self._trioraft.replica.running is not None:
             raise AttributeError(
                 f"{type(self).__name__}.{name} would be lost at the next start: keep it in a table"
             )
@@ -226,7 +226,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
         Raises:
             RuntimeError: accessed outside a method body.
         """
-        if self._trioraft.running is None:
+        if self._trioraft.replica.running is None:
             raise RuntimeError(
                 f"{type(self).__name__}.db is for the bodies of commands and queries. To look at"
                 " the database from elsewhere, open the file `database_path` for reading"
@@ -399,7 +399,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
     def _trioraft_import(self, token: str, size: int, replace: bool) -> None:
         with self._trioraft_database.writer.unguarded():
             _import.finish(self._trioraft_database, token, size, replace=replace)
-        self._trioraft.notify(self.context.index, None)
+        self._trioraft.replica.notify(self.context.index, None)
 
     def _trioraft_upgrade_level(self, version: int) -> int:
         # At level 0, dropping a table deletes the rows that refer to it, even in a table rebuild.
@@ -419,7 +419,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
 
     def _trioraft_must_store(self, payload: bytes) -> bool:
         return (
-            self._trioraft_database.must_store(self._trioraft.level)
+            self._trioraft_database.must_store(self._trioraft.state.level)
             or _MARKS[0] in payload
             or _MARKS[1] in payload
         )
@@ -457,16 +457,16 @@ class ReplicatedDatabase(Replicated, is_base=True):
         guard = database.guard
         answer = self._run(command, context)
         is_kept = not is_refusal(answer)
-        if guard.denied and behavior_at(self._trioraft.level).appends_reason:
+        if guard.denied and behavior_at(self._trioraft.state.level).appends_reason:
             answer = add_reason(answer, guard.denied)
         if (fault := guard.finish(is_kept=is_kept)) is not None:
             is_kept, answer = False, self._fail(command, context, fault)
         if command.name == UPGRADE and TRIAL in command.arguments:
             is_kept = False
         if is_kept and records_fields(self, command):
-            database.set_fields(self._trioraft.fields)
+            database.set_fields(self._trioraft.state.fields)
         elif is_kept and command.name == UPGRADE:
-            database.set_version(self._trioraft.version)
+            database.set_version(self._trioraft.state.version)
         if (fault := database.end(keep=is_kept)) is not None:
             if is_kept:
                 is_kept, answer = False, self._fail(command, context, fault)
@@ -474,13 +474,13 @@ class ReplicatedDatabase(Replicated, is_base=True):
         if is_kept:
             self._trioraft_batch.append((command, context))
         elif command.name == UPGRADE:
-            self._trioraft.version = database.version
+            self._trioraft.state.version = database.version
         return answer
 
     def _run(self, command: Call, context: ApplyContext) -> bytes:
         database = self._trioraft_database
         if command.name == UPGRADE and command.version <= self._trioraft_newest:
-            migrate = behavior_at(self._trioraft.level).migrate
+            migrate = behavior_at(self._trioraft.state.level).migrate
             try:
                 for version in range(database.version + 1, command.version + 1):
                     migrate(database.writer, self.schema.get(version, ""))
@@ -496,7 +496,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
             raise
 
     def _fail(self, command: Call, context: ApplyContext, error: Exception) -> bytes:
-        behavior = behavior_at(self._trioraft.level)
+        behavior = behavior_at(self._trioraft.state.level)
         can_be_declared = behavior.declares_commit_errors and command.name != UPGRADE
         method = f"{type(self).__name__}.{command.name or 'upgrade'}"
         return encode_error(
@@ -507,7 +507,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
     def _trioraft_alone(self, context: ApplyContext | None) -> Iterator[None]:
         database, is_kept = self._trioraft_database, False
         _open(self)
-        database.prepare(self._trioraft.level, is_alone=True)
+        database.prepare(self._trioraft.state.level, is_alone=True)
         database.begin(0.0 if context is None else context.time)
         try:
             yield
@@ -539,7 +539,10 @@ class ReplicatedDatabase(Replicated, is_base=True):
             twin = reader.owner = reader.owner or self._make_reader(reader.db)
             with reader.lent(on_leave) as shown:
                 # Use the reader's version: this object's changes before the migration commits.
-                twin._trioraft.version, twin._trioraft.level = reader.version, self._trioraft.level
+                twin._trioraft.state.version, twin._trioraft.state.level = (
+                    reader.version,
+                    self._trioraft.state.level,
+                )
                 return twin.query(query), shown
         finally:
             database.return_reader(reader)
@@ -572,8 +575,8 @@ class ReplicatedDatabase(Replicated, is_base=True):
                 f"{self.database_path} is of version {version} of {type(self).__name__}, and the"
                 f" code of this node is at {self._trioraft_newest}: start it with the newer code"
             )
-        self._trioraft.version = version
-        self._trioraft.fields = self._trioraft_database.fields
+        self._trioraft.state.version = version
+        self._trioraft.state.fields = self._trioraft_database.fields
         return self._trioraft_database.applied
 
     def store_state(self, index: Index, sessions: Sequence[bytes], *, replace: bool) -> None:
@@ -581,7 +584,9 @@ class ReplicatedDatabase(Replicated, is_base=True):
         self._trioraft_batch.clear()
         self._trioraft_database.guard.drop_errors()
         try:
-            self._trioraft_database.store(index, sessions, self._trioraft.level, replace=replace)
+            self._trioraft_database.store(
+                index, sessions, self._trioraft.state.level, replace=replace
+            )
         except BaseException:
             self._trioraft_database.abandon()
             raise
@@ -615,14 +620,14 @@ def _inherit_options(cls: type[ReplicatedDatabase]) -> Options:
 
 
 def _pending_scripts(machine: ReplicatedDatabase, version: int) -> list[str]:
-    versions = range(machine._trioraft.version + 1, version + 1)
+    versions = range(machine._trioraft.state.version + 1, version + 1)
     return [machine.schema.get(each, "") for each in versions]
 
 
 def _open(machine: ReplicatedDatabase) -> None:
     # A subclass may set `schema` on the instance, after the `__init__` of its base.
     machine._trioraft_database.script = machine.schema.get(1, "")
-    machine._trioraft_database.open(machine._trioraft.level)
+    machine._trioraft_database.open(machine._trioraft.state.level)
 
 
 def _open_on_loop(machine: ReplicatedDatabase) -> None:
@@ -642,7 +647,7 @@ def _open_on_loop(machine: ReplicatedDatabase) -> None:
 
 
 def _begin(machine: ReplicatedDatabase, command: Call, context: ApplyContext) -> None:
-    database, level = machine._trioraft_database, machine._trioraft.level
+    database, level = machine._trioraft_database, machine._trioraft.state.level
     is_alone = command.name in _ALONE and behavior_at(level).isolates_migrations
     is_alone = is_alone and not records_fields(machine, command)
     if database.prepare(level, is_alone=is_alone):
@@ -668,7 +673,7 @@ def _retry_in_memory(
     if not database.guard.saw_full:
         return None
     database.abandon()
-    machine._trioraft.version = database.version
+    machine._trioraft.state.version = database.version
     if not _in_memory.can_decide(database.writer, database.guard.schema):
         return None
     try:

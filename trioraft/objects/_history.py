@@ -58,21 +58,23 @@ def record(store: Map[Any], key: str, value: Any, index: int) -> int:
         store._trioraft_floor = 0
         record(store, _GAP, last, index)
     version = store._version = store._version + 1
-    index = calls.log_index(index)  # a new watch compares it with the end of the log
-    if calls.level >= LEVEL:
+    index = calls.replica.log_index(index)  # a new watch compares it with the end of the log
+    if calls.state.level >= LEVEL:
         store._changes[version] = key, value, index
         store._changes_bytes += len(key) + 6 + weigh(value, True)
     else:
         store._changes[version] = key, value
-        store._changes_bytes += weigh((key, value), limits_at(calls.level).weighs_sorted_dicts)
-    if calls.parking is not None:
-        calls.notify(index, KEY_TOPIC + key, version)
+        store._changes_bytes += weigh(
+            (key, value), limits_at(calls.state.level).weighs_sorted_dicts
+        )
+    if calls.replica.parking is not None:
+        calls.replica.notify(index, KEY_TOPIC + key, version)
     return version
 
 
 def trim(store: Map[Any], kept: int = 1) -> None:
     """Evict the changes that exceed the limits, but not the last `kept` ones."""
-    changes, size, level = store._changes, store._changes_bytes, store._trioraft.level
+    changes, size, level = store._changes, store._changes_bytes, store._trioraft.state.level
     count = len(changes)
     if count <= CHANGES_MAX and size <= CHANGES_BYTES_MAX:
         return
@@ -128,11 +130,11 @@ def _merge(ranges: tuple[Range, ...], loose: dict[str, int]) -> tuple[Range, ...
 
 def end_history(store: Map[Any], index: int, is_committed: bool) -> None:
     """See `Map._trioraft_end_history`."""
-    exchange = store._trioraft.exchange
+    exchange = store._trioraft.state.exchange
     if exchange is not None and exchange.transactions.postpone_boundary(index, is_committed):
         return
     floor = max(store._version + 1, store._trioraft_floor, index)
-    store._trioraft.notify(index, GAP_TOPIC)
+    store._trioraft.replica.notify(index, GAP_TOPIC)
     store._trioraft_floor = floor if is_committed else 0
     if not is_committed:
         store._version = floor

@@ -143,15 +143,15 @@ class Ages:
     so an age is never more than the time since the command was sent.
     """
 
-    __slots__ = ("_calls", "_times")
+    __slots__ = ("_replica", "_times")
 
     def __init__(self, machine: Replicated) -> None:
-        self._calls = machine._trioraft
+        self._replica = machine._trioraft.replica
         self._times: dict[tuple[Any, ...], tuple[int, float]] = {}
 
     def note(self, what: tuple[Any, ...], stamp: int) -> None:
         """Record that `what` has this stamp from now on."""
-        if (clock := self._calls.clock) is not None:
+        if (clock := self._replica.clock) is not None:
             self._times[what] = stamp, clock()
 
     def forget(self, what: tuple[Any, ...]) -> None:
@@ -159,7 +159,7 @@ class Ages:
 
     def of(self, what: tuple[Any, ...], stamp: int) -> float:
         """Return the seconds since `what` got this stamp."""
-        noted, clock = self._times.get(what), self._calls.clock
+        noted, clock = self._times.get(what), self._replica.clock
         if clock is None or noted is None or noted[0] != stamp:
             self.note(what, stamp)
             return 0.0
@@ -244,13 +244,13 @@ class WithLines(Replicated, is_base=True):
         return self._trioraft_lines.get(name) if self._trioraft_lines else None
 
     def _trioraft_ages(self) -> Ages:
-        ages: Ages | None = self._trioraft.local
+        ages: Ages | None = self._trioraft.replica.local
         if ages is None:
-            ages = self._trioraft.local = Ages(self)
+            ages = self._trioraft.replica.local = Ages(self)
         return ages
 
     def _trioraft_replaced(self) -> None:
-        ages = self._trioraft.local = Ages(self)
+        ages = self._trioraft.replica.local = Ages(self)
         for name, holders in self._taken.items():
             for place, holder in holders.items():
                 ages.note((name, place), Holder(*holder).stamp)
@@ -301,7 +301,7 @@ class WithLines(Replicated, is_base=True):
             if tickets.pop(key, None) is not None:
                 self._trioraft_tickets -= 1
                 ages.forget((name, "ticket", key))
-                self._trioraft.notify(index, ticket_topic(key))
+                self._trioraft.replica.notify(index, ticket_topic(key))
         if head not in tickets:
             line["offer"] = 0
         if not tickets:
@@ -321,8 +321,8 @@ class WithLines(Replicated, is_base=True):
             line["offer"] = index
             self._trioraft_ages().note((name, OFFER), index)
         for key in first(line, free):
-            self._trioraft.notify(index, ticket_topic(key))
-        self._trioraft.notify(index, timer_topic(name))
+            self._trioraft.replica.notify(index, ticket_topic(key))
+        self._trioraft.replica.notify(index, timer_topic(name))
 
     def _trioraft_confirm(self, line: Line, key: int) -> None:
         """Record that a waiter is alive."""
@@ -345,7 +345,7 @@ class WithLines(Replicated, is_base=True):
         else:
             line["roll"], line["roll_seconds"] = index, actions.seconds
             self._trioraft_ages().note((name, ROLL), index)
-            self._trioraft.notify(index, roll_topic(name))
+            self._trioraft.replica.notify(index, roll_topic(name))
         return True
 
 

@@ -91,7 +91,11 @@ class Semaphore(_Acquirable):
         if "_places" in vars(self):
             return self._places
         # A client's object has no state, and a group below this level cannot be asked.
-        return await self._trioraft_places() if self._trioraft.level >= LINE_LEVEL else PLACES_MAX
+        return (
+            await self._trioraft_places()
+            if self._trioraft.state.level >= LINE_LEVEL
+            else PLACES_MAX
+        )
 
     @of_library(LINE_LEVEL, is_operation=False)
     @query

@@ -274,7 +274,7 @@ class Map(WithQuota, Generic[V]):
         report an expiry only after another caller's command.
         """
         self._begin()
-        self._trioraft.notify(context_of(self).index, EXPIRY_TOPIC)
+        self._trioraft.replica.notify(context_of(self).index, EXPIRY_TOPIC)
         return self._time
 
     @as_step(_map_steps.put_many)
@@ -524,7 +524,7 @@ class Map(WithQuota, Generic[V]):
         if ttl is not None and not 0 < ttl < math.inf:
             raise ConfigError(f"ttl is a number of seconds above 0, not {repr_of(ttl)}")
         expires = math.inf if ttl is None else self._time + ttl
-        if self._trioraft.quota is not None:
+        if self._trioraft.state.quota is not None:
             check_room(self, self._items, key, (value, self._version, expires))
         if self._due:
             self._forget_time(key)
@@ -622,11 +622,11 @@ class Map(WithQuota, Generic[V]):
         not exist. While a member runs an earlier release, this needs the ``command`` right.
         """
         calls = self._trioraft
-        if calls.level < TTL_LEVEL:  # a new client or replica does not know the level yet
+        if calls.state.level < TTL_LEVEL:  # a new client or replica does not know the level yet
             group = calls.check("remaining_ttl")
             group.loop_guard.check("Map.remaining_ttl")
             await group.retry(group.read_barrier)
-        if calls.level >= TTL_LEVEL:
+        if calls.state.level >= TTL_LEVEL:
             return await self._read(self._trioraft_ttl, key)
         now = await self.expire()
         found, expires = await self._find(key)
@@ -642,7 +642,7 @@ class Map(WithQuota, Generic[V]):
         if expires == math.inf:
             return answer
         calls, name = self._trioraft, getattr(ask, "__qualname__", "")
-        reports_due = calls.level >= TTL_LEVEL and name in _map_reads.BY_QUERY
+        reports_due = calls.state.level >= TTL_LEVEL and name in _map_reads.BY_QUERY
         if expires <= (DUE if reports_due else calls.time()):
             try:
                 await self.expire()
@@ -754,7 +754,7 @@ class Map(WithQuota, Generic[V]):
         # Nothing can expire in a locked map, and each attempt would take a place in its line.
         is_locked = self._trioraft_lock()[0] is not None
         expires = next_expiry(self) if self._time >= expired_at and not is_locked else math.inf
-        if now is not None and expires < math.inf and self._trioraft.level >= TTL_LEVEL:
+        if now is not None and expires < math.inf and self._trioraft.state.level >= TTL_LEVEL:
             now = estimate(self)
             expires = DUE if expires <= now else expires
         left = math.inf if now is None else expires - now

@@ -22,7 +22,7 @@ V = TypeVar("V")
 async def require_level(store: Map[Any], name: str, level: int = LEVEL) -> None:
     """Check the feature level here, so that the error names the public method."""
     calls = store._trioraft
-    if calls.level < level:
+    if calls.state.level < level:
         group = calls.check(name)
         group.loop_guard.check(name)
         await calls.caller.require_level(group, level, name)

@@ -35,7 +35,7 @@ _MISSING: Final[tuple[Any, int, float]] = (None, 0, -math.inf)
 
 def logged_time(store: Map[Any]) -> float:
     """Return the time of the running command or step, and in a query that of the last command."""
-    running = store._trioraft._running
+    running = store._trioraft.replica._running
     return store._time if running is None or running.context is None else running.context.time
 
 
@@ -45,13 +45,19 @@ def estimate(store: Map[Any]) -> float:
     if _is_logged(store):
         return logged_time(store)
     # One reading per query. A test cluster records it, and sets it to repeat the query.
-    if calls.group is not None and (calls.local is None or calls.local[0] is not calls._running):
-        calls.local = calls._running, calls.group.time()
-    return store._time if calls.local is None else max(store._time, float(calls.local[1]))
+    if calls.group is not None and (
+        calls.replica.local is None or calls.replica.local[0] is not calls.replica._running
+    ):
+        calls.replica.local = calls.replica._running, calls.group.time()
+    return (
+        store._time
+        if calls.replica.local is None
+        else max(store._time, float(calls.replica.local[1]))
+    )
 
 
 def _is_logged(store: Map[Any]) -> bool:
-    running = store._trioraft._running
+    running = store._trioraft.replica._running
     return running is not None and running.context is not None
 
 
@@ -90,7 +96,7 @@ def find_many(
                 f"these keys and their values exceed {page_bytes_max(store)} bytes: read fewer"
                 " of them in one call"
             )
-        if room < long_room and store._trioraft.may_postpone and not _is_logged(store):
+        if room < long_room and store._trioraft.replica.may_postpone and not _is_logged(store):
             raise Postponed  # many values, each too small to move the group to a thread
         found[key], earliest = (value, version), min(earliest, expires)
     return found, _or_due(store, earliest)

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 def context_of(store: Map[Any]) -> ApplyContext:
     """Return `store.context`, without the cost of creating it."""
-    running = store._trioraft.running
+    running = store._trioraft.replica.running
     return (running and running.context) or store.context
 
 
@@ -58,7 +58,7 @@ def set_expiry(store: Map[Any], key: str, ttl: float | None) -> None:
 
 def check_batch_room(store: Map[Any], put: dict[str, Any], delete: list[str]) -> None:
     """Like `check_room`, for the net growth of a write of several keys."""
-    if store._trioraft.quota is None:
+    if store._trioraft.state.quota is None:
         return
     items = store._items
     growth = sum(items._growth(key, (value, 0, math.inf)) for key, value in put.items())
@@ -70,8 +70,8 @@ def schedule(store: Map[Any], key: str, expires: float) -> None:
     """Add a key to the expiry index, and wake a watcher if it is the next to expire."""
     place = due_key(expires, key)
     store._due[place] = key
-    if store._trioraft.parking is not None and store._due.first() == (place, key):
-        store._trioraft.notify(context_of(store).index, EXPIRY_TOPIC)
+    if store._trioraft.replica.parking is not None and store._due.first() == (place, key):
+        store._trioraft.replica.notify(context_of(store).index, EXPIRY_TOPIC)
 
 
 def next_expiry(store: Map[Any]) -> float:

@@ -283,7 +283,7 @@ class _Places(WithLines):
         """Whether `_take` would add the shared ticket if it found no slot."""
         if (line := self._trioraft_line(name)) is not None:
             return SHARED not in line["tickets"]
-        return self._trioraft.level >= LINE_LEVEL and self._trioraft_has_room()
+        return self._trioraft.state.level >= LINE_LEVEL and self._trioraft_has_room()
 
     def _trioraft_grant(self, name: str, owner: str, key: int, ttl: float) -> tuple[int, int]:
         token, holders = self.context.index, self._taken.get(name, {})

@@ -291,7 +291,7 @@ class Queue(WithQuota, Generic[V]):
         if any(id in ids for ids in known):
             return None
         if (count := len(self._jobs) + len(self._dead)) >= self._size:
-            count = count if self._trioraft.level >= _CONTROL_LEVEL else self._size
+            count = count if self._trioraft.state.level >= _CONTROL_LEVEL else self._size
             raise QueueFullError(
                 f"the queue has {count} jobs, {len(self._dead)} of them dead letters, and no"
                 " room for more: put the job again later, start more workers, or remove dead"
@@ -362,7 +362,7 @@ class Queue(WithQuota, Generic[V]):
         try:
             return await call()
         except LeaseLostError:
-            has_level = self._trioraft.level >= _CONTROL_LEVEL
+            has_level = self._trioraft.state.level >= _CONTROL_LEVEL
             if has_level and await self._trioraft_is_rejected(job.id, job.key):
                 return None
             raise
@@ -403,7 +403,9 @@ class Queue(WithQuota, Generic[V]):
         calls.check("take").loop_guard.check(f"{type(self).__name__}.take")
         # NB: only queries are cancelled at this time. A command might still lease a job.
         until = trio.current_time() + seconds
-        if calls.level < _LINE_LEVEL and (taken := await self._trioraft_poll(key, lease, until)):
+        if calls.state.level < _LINE_LEVEL and (
+            taken := await self._trioraft_poll(key, lease, until)
+        ):
             return taken
         backlog = self._trioraft_dispatch().backlog
         while trio.current_time() < until:
@@ -449,7 +451,7 @@ class Queue(WithQuota, Generic[V]):
             with trio.move_on_at(until) as asking:
                 due = await self._next_due()
                 await group.retry(group.read_barrier)  # refreshes the level
-            if asking.cancelled_caught or calls.level >= _LINE_LEVEL:
+            if asking.cancelled_caught or calls.state.level >= _LINE_LEVEL:
                 break
             sent = trio.current_time()
             if due is not None and (ahead is None or due <= sent + ahead):
@@ -698,9 +700,9 @@ class Queue(WithQuota, Generic[V]):
         return clock
 
     def _trioraft_dispatch(self) -> Dispatch:
-        dispatch: Dispatch | None = self._trioraft.local
+        dispatch: Dispatch | None = self._trioraft.replica.local
         if dispatch is None:
-            dispatch = self._trioraft.local = Dispatch()
+            dispatch = self._trioraft.replica.local = Dispatch()
         return dispatch
 
     def _remove(self, id: str) -> Record:

@@ -49,7 +49,7 @@ class WithQuota(Replicated, is_base=True):
         *Cancellation:* the limit may still be set. Calling again is harmless.
         """
         check_quota(bytes_max)
-        self._trioraft.quota = bytes_max
+        self._trioraft.state.quota = bytes_max
         self._trioraft_replaced()
 
     @of_library(1)
@@ -60,17 +60,17 @@ class WithQuota(Replicated, is_base=True):
         Each value in the object counts 9 bytes, including each container and each of its items. A
         string or `bytes` also counts its length, in UTF-8.
         """
-        return {"used": _used(self), "limit": self._trioraft.quota}
+        return {"used": _used(self), "limit": self._trioraft.state.quota}
 
     def _trioraft_usage(self) -> tuple[int, int] | None:
-        limit = self._trioraft.quota
+        limit = self._trioraft.state.quota
         # Read only cached counts: with `blocking = True`, a command may be modifying the items.
         used = sum(items._bytes or 0 for items in _counted(self))
         return None if limit is None else (used, limit)
 
     def _trioraft_replaced(self) -> None:
-        self._trioraft.local = None  # it has missed the commands that a snapshot covers
-        if self._trioraft.quota is not None:
+        self._trioraft.replica.local = None  # it has missed the commands that a snapshot covers
+        if self._trioraft.state.quota is not None:
             _used(self)  # count now, for status and so that no later command has to
 
 
@@ -88,13 +88,13 @@ def check_room(machine: WithQuota, items: SortedDict[Any, Any], key: str, value:
     Raises:
         QuotaExceededError: it does neither.
     """
-    if machine._trioraft.quota is not None:
+    if machine._trioraft.state.quota is not None:
         check_growth(machine, items._growth(key, value))
 
 
 def check_growth(machine: WithQuota, growth: int) -> None:
     """Raise `QuotaExceededError` if the object has no room to grow by this many bytes."""
-    limit, used = machine._trioraft.quota, _used(machine)
+    limit, used = machine._trioraft.state.quota, _used(machine)
     if limit is not None and growth > 0 and used + growth > limit:
         raise QuotaExceededError(
             f"group {machine.context.group_id} uses {used} of the {limit} bytes of its quota, and"

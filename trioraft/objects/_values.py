@@ -31,6 +31,7 @@ from ..replicated import (
     Query,
     Record,
     Replicated,
+    ReplicatedState,
     Unsupported,
     are_large,
     check_shared,
@@ -78,7 +79,7 @@ class Values:
         is_ignored = converter.is_plain and not _has(converter, Unsupported)
         return None if is_ignored else converter
 
-    def encode(self, value: Any, path: str, sender: Calls | None = None) -> Any:
+    def encode(self, value: Any, path: str, sender: ReplicatedState | None = None) -> Any:
         """Return the stored form of a value.
 
         Args:
@@ -241,7 +242,7 @@ class _Converting:
         machine: Any,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
-        sender: Calls | None = None,
+        sender: ReplicatedState | None = None,
     ) -> tuple[tuple[Any, ...], dict[str, Any], Callable[[Any], Any]]:
         """See `Method.convert`."""
         values = (self.owner if machine is None else machine)._trioraft_values

@@ -114,7 +114,7 @@ class Watch(Generic[V]):
         while not self._has_begun:
             await self._with_leader(self._begin)
         while not self._ready:
-            if self._map._trioraft.level >= LEVEL:
+            if self._map._trioraft.state.level >= LEVEL:
                 await self._wait_for_page()
             else:
                 await self._poll()
@@ -135,7 +135,7 @@ class Watch(Generic[V]):
         if isinstance(calls.group, LocalGroup) and (end := calls.group.log_end()) is not None:
             replica: Any = calls._machine  # a typed view has no state
             version = replica._version
-            if not (replica.blocking and calls.exchange):  # its thread may be running a trial
+            if not (replica.blocking and calls.state.exchange):  # its thread may be running a trial
                 self._origin = version, *end
                 return
         with suppress(RuntimeError):  # called outside the event loop
@@ -154,10 +154,10 @@ class Watch(Generic[V]):
         with trio.move_on_after(timeout), suppress(Exception):
             group = calls.check("watch")
             await group.locate(is_fresh=False)
-            if not calls.level:
+            if not calls.state.level:
                 await group.retry(group.read_barrier)
             # A stale read needs no quorum, so the writes of others rarely overtake it.
-            if calls.level >= LEVEL and not isinstance(group, LocalGroup):
+            if calls.state.level >= LEVEL and not isinstance(group, LocalGroup):
                 self._after = await self._ask("version", {})
             if self._after is None:
                 self._after = await self._read("version")
@@ -185,7 +185,7 @@ class Watch(Generic[V]):
             raise ConfigError(f"{text}: cannot watch from version {self._after}")
         if self._origin is not None and isinstance(calls.group, LocalGroup):
             version, term, index = self._origin
-            if version < newest and calls.level >= LEVEL:
+            if version < newest and calls.state.level >= LEVEL:
                 # Entries that were already in the log precede the watch, even if they were not
                 # applied yet. A new leader may have replaced them, though.
                 end = calls.group.log_end()
@@ -250,7 +250,7 @@ class Watch(Generic[V]):
         that only waits for a transaction is cancelled without an error, so call this in a loop.
         """
         calls = self._map._trioraft
-        if not isinstance(calls.group, LocalGroup) or calls.level < LEVEL:
+        if not isinstance(calls.group, LocalGroup) or calls.state.level < LEVEL:
             await call()
             return
         # A caller that polls with short timeouts must get the error too, so its waits add up.

@@ -72,7 +72,7 @@ from ._binding import (
 )
 from ._body import Body as Body
 from ._by_name import call_by_name as call_by_name
-from ._calls import Calls as Calls
+from ._calls import Calls as Calls, ReplicatedState as ReplicatedState
 from ._checking import (
     check_batched as check_batched,
     check_call as check_call,

@@ -142,7 +142,7 @@ def _group_of(calls: Calls) -> ObjectGroup:
 async def _locate(objects: list[Calls]) -> None:
     """Learn the id of each object's group, and check that the groups can take part."""
     for calls in objects:
-        if calls.level < EXCHANGE_LEVEL:  # otherwise it has been reached before
+        if calls.state.level < EXCHANGE_LEVEL:  # otherwise it has been reached before
             await _group_of(calls).locate(is_fresh=False)
     ids = {_group_of(calls).id for calls in objects}
     if len(ids) > GROUPS_MAX:
@@ -159,7 +159,7 @@ async def _locate(objects: list[Calls]) -> None:
                 await _group_of(calls).locate(is_fresh=True)
         for ended in [*calls.caller.prior_reads.values()]:  # a step is a write through its object
             await ended.wait()
-        if calls.level < EXCHANGE_LEVEL:
+        if calls.state.level < EXCHANGE_LEVEL:
             await calls.caller.require_level(_group_of(calls), EXCHANGE_LEVEL, "atomically")
 
 
@@ -195,7 +195,7 @@ async def _pack(steps: Sequence[Step[Any]]) -> dict[GroupId, list[_Packed]]:
             await trio.lowlevel.checkpoint()
         calls, method = each._machine._trioraft, each._method
         group, args, kwargs = _group_of(calls), each._args, each._kwargs
-        if method.feature_level > calls.level:  # here, the error names the public method
+        if method.feature_level > calls.state.level:  # here, the error names the public method
             detail = " with or_abort()" if each._aborts else ""
             await calls.caller.require_level(group, method.feature_level, each._name, detail)
         if isinstance(method, Command):
@@ -224,7 +224,7 @@ async def _is_outdated(packed: _Packed) -> bool:
         return False
     group = _group_of(calls)
     await group.retry(group.read_barrier)
-    return method.in_use(calls.version) != packed.call.version
+    return method.in_use(calls.state.version) != packed.call.version
 
 
 def _open_all(parts: list[list[_Packed]], answers: Sequence[Sequence[bytes]]) -> tuple[Any, ...]:

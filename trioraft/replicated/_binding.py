@@ -65,7 +65,7 @@ def _check_fresh(group_id: GroupId, machine: Replicated, state: dict[str, Any]) 
     """Reject an object that was modified after `__init__`. All replicas must start from the same
     state, and such a change is not in the log.
     """
-    initial = machine._trioraft.initial
+    initial = machine._trioraft.replica.initial
     if state == initial:
         return
     # NB: compare inside lists, where identity makes a NaN equal to itself.
@@ -86,7 +86,7 @@ def join_group(machine: StateMachine, group: ObjectGroup) -> None:
     if isinstance(machine, Replicated):
         machine._trioraft.group = group
         if isinstance(group, LocalGroup):
-            machine._trioraft.clock = trio.lowlevel.current_clock().current_time
+            machine._trioraft.replica.clock = trio.lowlevel.current_clock().current_time
         # In a thread, a command may already be running when the first query is parked.
         if machine.blocking and isinstance(group, LocalGroup):
             group.parking()
@@ -98,8 +98,8 @@ T = TypeVar("T", bound=Replicated)
 def make_stub(kind: type[T]) -> T:
     """Return a stateless proxy of class `kind`, for a client. Bind it with `join_group`."""
     stub = kind.__new__(cast("type[T]", stub_class(kind)))
-    stub._trioraft.version = stub._trioraft.level = 0
-    stub._trioraft.has_history = True  # the contacted node makes a new group strict
+    stub._trioraft.state.version = stub._trioraft.state.level = 0
+    stub._trioraft.replica.has_history = True  # the contacted node makes a new group strict
     return stub
 
 
@@ -132,12 +132,12 @@ def run_alone(
         arguments: the packed arguments.
         context: None for a query.
     """
-    calls = machine._trioraft
-    calls._running = Running(threading.get_ident(), body.name, context)
+    replica = machine._trioraft.replica
+    replica._running = Running(threading.get_ident(), body.name, context)
     try:
         with machine._trioraft_alone(context):
-            if calls.journal is None or context is None:
+            if replica.journal is None or context is None:
                 return body.run(machine, arguments)
-            return calls.journal.run(body, arguments)
+            return replica.journal.run(body, arguments)
     finally:
-        calls._running = None
+        replica._running = None

@@ -461,12 +461,12 @@ class Body:
                     value = arguments[name]
                     values.append(value if type(value) in UNCHANGING else unpack(value))
         except WireError:
-            running = machine._trioraft.running
-            if running and running.context and machine._trioraft.level < TYPED_LEVEL:
+            running = machine._trioraft.replica.running
+            if running and running.context and machine._trioraft.state.level < TYPED_LEVEL:
                 raise
         if len(values) != len(self.names):  # outside `except`, for a clean traceback
             values = self._unpack_typed(machine, arguments)
-        loop = machine._trioraft.loop
+        loop = machine._trioraft.replica.loop
         function = self.function if loop is None else loop.place(self.function)
         if self._is_plain:
             return function(machine, *values)
@@ -476,8 +476,8 @@ class Body:
         return function(*bound.args, **bound.kwargs)
 
     def _unpack_typed(self, machine: Replicated, arguments: dict[str, Any]) -> list[Any]:
-        running = machine._trioraft.running
-        is_early = running and running.context and machine._trioraft.level < FINISHED_LEVEL
+        running = machine._trioraft.replica.running
+        is_early = running and running.context and machine._trioraft.state.level < FINISHED_LEVEL
         # Below its level, a finished value must fail as it does on replicas that do not know it.
         return [
             unpack(packed) if is_early and is_finished(packed) else self.unpack_one(name, packed)

@@ -56,7 +56,7 @@ async def call_by_name(
     if "error" in prepared:
         raise (TypeError if prepared["is_signature"] else WireError)(prepared["error"])
     name, arguments = prepared["name"], prepared["arguments"]
-    if prepared["feature_level"] > calls.level:
+    if prepared["feature_level"] > calls.state.level:
         await calls.caller.require_level(group, prepared["feature_level"], method)
     if prepared["level"] is not None:
         answer = await calls.caller.read(group, [name, arguments], prepared["level"])
@@ -92,16 +92,17 @@ def prepare(machine: Replicated, request: dict[str, Any]) -> bytes:
         )
         text = f"{owner} has no command or query {repr_of(name)}. It has: {known}"
         return encode_result({"error": text, "is_signature": True}, PREPARE)
-    version = method.in_use(machine._trioraft.version)
+    in_use = machine._trioraft.state.version
+    version = method.in_use(in_use)
     if version is None:
         return encode_unknown(
-            f"version {machine._trioraft.version} is in use, and {method.body.name}() needs version"
+            f"version {in_use} is in use, and {method.body.name}() needs version"
             f" {min(method.bodies)}: run `trioraft upgrade` when all nodes run this code"
         )
     body = method.bodies[version]
     try:
         args, kwargs = unpack(request.get("args")), unpack(request.get("kwargs"))
-        level = machine._trioraft.level
+        level = machine._trioraft.state.level
         if machine._trioraft.checks_arguments:
             arguments = body.pack(tuple(args), kwargs, converts=True)
         else:
@@ -120,8 +121,8 @@ def prepare(machine: Replicated, request: dict[str, Any]) -> bytes:
         "fields": fields_in_code(type(machine)) if has_typed else {},
     }
     calls = machine._trioraft
-    becomes_strict = calls.lacks_strictness and calls.is_new
-    if keeps_changes(machine, body) and not (calls.is_strict or becomes_strict):
+    becomes_strict = calls.lacks_strictness and calls.replica.is_new
+    if keeps_changes(machine, body) and not (calls.state.is_strict or becomes_strict):
         prepared["advice"] = changes_stay(machine)
     return encode_result(prepared, PREPARE)
 

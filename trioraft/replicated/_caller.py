@@ -119,7 +119,7 @@ class ObjectCaller:
         Args:
             calls: has the group's version, feature level and fields, as this process knows them.
         """
-        self._calls, self._machine = calls, machine
+        self._calls, self._state, self._machine = calls, calls.state, machine
         self._session: Session | None = None
         self._learned_fields: FieldTable = {}
         """The table that the group last returned. A member's own replica may lag behind it."""
@@ -148,7 +148,7 @@ class ObjectCaller:
         """
         group.loop_guard.check(method.body.name)
         # The common case avoids the cost of another coroutine.
-        is_ready = EXCHANGE_LEVEL <= self._calls.level >= method.feature_level
+        is_ready = EXCHANGE_LEVEL <= self._state.level >= method.feature_level
         if (
             convert
             or are_large(args, kwargs)
@@ -202,7 +202,7 @@ class ObjectCaller:
             VersionError: the version, fields or feature level in use do not support the call.
             WireError, ConfigError: see `Body.pack`.
         """
-        if method.feature_level > self._calls.level:
+        if method.feature_level > self._state.level:
             await self.require_level(group, method.feature_level, method.body.name)
         call = await self._fit_any(method, args, kwargs)
         if call is None:
@@ -211,7 +211,7 @@ class ObjectCaller:
             call = await self._fit_any(method, args, kwargs)
         if call is None:
             text = (
-                f"version {self._calls.version} is in use in group {group.id}, and"
+                f"version {self._state.version} is in use in group {group.id}, and"
                 f" {method.body.name}() with these arguments needs"
             )
             raise VersionError(
@@ -219,7 +219,7 @@ class ObjectCaller:
                 " Nothing is in the log"
             )
         body = method.bodies[call.version]
-        if self._calls.level < EXCHANGE_LEVEL and needs_exchange(self._machine, body):
+        if self._state.level < EXCHANGE_LEVEL and needs_exchange(self._machine, body):
             await self.require_level(group, EXCHANGE_LEVEL, body.name, " with timers or messages")
         if has_typed(call.arguments):
             call = await self.admit(group, call, method)
@@ -228,7 +228,7 @@ class ObjectCaller:
     async def admit(self, group: ObjectGroup, call: Call, method: Command[..., Any]) -> Call:
         """Return a command with typed arguments in a form that all replicas can decode."""
         name, own = method.body.name, fields_in_code(type(self._machine))
-        if self._calls.level < FINISHED_LEVEL:
+        if self._state.level < FINISHED_LEVEL:
             await self._learn_level(group)
             arguments = await self.for_level(group, method.bodies[call.version], call.arguments)
             call = await encode_if_large(call._replace(arguments=arguments))
@@ -260,7 +260,7 @@ class ObjectCaller:
         def is_known_to_fit() -> bool:
             return any(
                 own == table or (own.keys() <= table.keys() and not first_unused(arguments, table))
-                for table in (self._calls.fields, self._learned_fields)
+                for table in (self._state.fields, self._learned_fields)
             )
 
         if is_known_to_fit() and not (self._fields_lock and self._fields_lock.locked()):
@@ -282,7 +282,7 @@ class ObjectCaller:
 
     async def send_fields(self, group: ObjectGroup, own: FieldTable, *, extend: bool) -> None:
         """Let the group record the fields of this code, and learn its table."""
-        if extend and (covers(self._calls.fields, own) or covers(self._learned_fields, own)):
+        if extend and (covers(self._state.fields, own) or covers(self._learned_fields, own)):
             return
         call = Call(UPGRADE, 1, {FIELDS: pack(own, "the fields"), EXTEND: extend})
         while True:  # noqa: ASYNC913  # `submit` is a checkpoint
@@ -299,7 +299,7 @@ class ObjectCaller:
             CommandFailedError: its state has a value that a strict group cannot hold.
         """
         await group.retry(group.read_barrier)
-        if not self._calls.is_strict:
+        if not self._state.is_strict:
             name = type(self._machine).__name__
             await self.require_level(group, STRICT_LEVEL, name, " with strict=True")
             open_answer(await self.submit(group, STRICT_CALL), (), "upgrade", group.id)
@@ -316,27 +316,27 @@ class ObjectCaller:
         calls, lock = self._calls, self._strict_lock or trio.Lock()
         self._strict_lock = lock
         async with lock:  # concurrent first calls share one entry, and stay in order
-            if calls.lacks_strictness and calls.is_new:
+            if calls.lacks_strictness and calls.replica.is_new:
                 await group.retry(group.read_barrier)  # this replica may not have replayed its log
-                if calls.is_new:
+                if calls.replica.is_new:
                     await self.make_strict(group)
         self._may_be_new = lock.locked()
 
     def forget_group(self) -> None:
         """Drop what a client has learned about its group, because that was re-created."""
-        self._calls.version = self._calls.level = 0
-        self._calls.is_strict, self._learned_fields = False, {}
+        self._state.version = self._state.level = 0
+        self._state.is_strict, self._learned_fields = False, {}
 
     async def wait_level(self, group: ObjectGroup, level: int) -> bool:
         """Return whether the group has reached a feature level. Waits briefly, because this caller
         may lag, or a new leader may be about to raise the level.
         """
         for attempt in range(_LEVEL_CHECKS):
-            if self._calls.level >= level:
+            if self._state.level >= level:
                 break
             await trio.sleep(_LEVEL_INTERVAL if attempt else 0)
             await group.retry(group.read_barrier)
-        return self._calls.level >= level
+        return self._state.level >= level
 
     async def require_level(
         self, group: ObjectGroup, level: int, name: str, detail: str = ""
@@ -352,7 +352,7 @@ class ObjectCaller:
             name = f"{type(self._machine).__name__}.{name.partition('.')[2]}"
         raise FeatureLevelError(
             f"{name}(){detail} needs feature level {level}, and group {group.id} is at level"
-            f" {self._calls.level}, because a member has not connected to the leader yet or runs"
+            f" {self._state.level}, because a member has not connected to the leader yet or runs"
             " an older trioraft. Start, upgrade or remove that member (see `trioraft members"
             f" {group.id}`), and call again: the level then rises automatically. Nothing is in the"
             " log"
@@ -361,24 +361,24 @@ class ObjectCaller:
     async def _mention_upgrade(self, error: Exception, group: ObjectGroup) -> None:
         """Add a hint to a method's error if the body may expect the state of a newer version."""
         newest = self._machine._trioraft_newest
-        if self._calls.version < newest:  # this caller's view may be stale
+        if self._state.version < newest:  # this caller's view may be stale
             with trio.move_on_after(_LEVEL_CHECKS * _LEVEL_INTERVAL), suppress(RaftError):
                 await group.read_barrier()
-        if 0 < self._calls.version < newest:
+        if 0 < self._state.version < newest:
             hint = (
-                f"group {group.id} is still at version {self._calls.version}, and this code is at"
+                f"group {group.id} is still at version {self._state.version}, and this code is at"
                 f" version {newest}: if the method needs the newer state, call upgrade()"
             )
             error.args = (f"{error} ({hint})",)
 
     async def _mention_changes(self, error: CommandFailedError, group: ObjectGroup) -> None:
         """Add to the error of a command that it was not undone, unless the group is strict."""
-        if self._calls.is_strict:
+        if self._state.is_strict:
             return
         # This caller's view may be stale.
         with trio.move_on_after(_LEVEL_CHECKS * _LEVEL_INTERVAL), suppress(RaftError):
             await group.read_barrier()
-        if not self._calls.is_strict:
+        if not self._state.is_strict:
             error.args = (f"{error} ({changes_stay(self._machine)})",)
 
     async def submit(self, group: ObjectGroup, call: Call) -> bytes:
@@ -440,7 +440,7 @@ class ObjectCaller:
         """Build the call for the version in use. Return None if that version lacks the command or
         does not accept these arguments.
         """
-        version = method.in_use(self._calls.version)
+        version = method.in_use(self._state.version)
         if version is None:
             return None
         converts = self._calls.checks_arguments
@@ -465,7 +465,9 @@ class ObjectCaller:
         """Execute a query and return its result."""
         group.loop_guard.check(method.body.name)
         calls, body = self._calls, method.body
-        is_ready = calls.level >= FINISHED_LEVEL >= method.feature_level and len(method.bodies) == 1
+        is_ready = (
+            calls.state.level >= FINISHED_LEVEL >= method.feature_level and len(method.bodies) == 1
+        )
         if is_ready and not are_large(args, kwargs):
             arguments = body.pack(args, kwargs, calls.checks_arguments)  # saves a coroutine
         else:
@@ -495,9 +497,9 @@ class ObjectCaller:
         calls, body, arguments = self._calls, method.body, None
         if calls.checks_arguments and len(method.bodies) > 1:
             # An older body may have other annotations, and must get the types that they name.
-            if not calls.version:
+            if not calls.state.version:
                 await group.locate(is_fresh=True)
-            older = method.bodies[method.in_use(calls.version) or method.newest]
+            older = method.bodies[method.in_use(calls.state.version) or method.newest]
             if older is not body:
                 with suppress(WireError):  # the group may have been upgraded since
                     body, arguments = (
@@ -507,7 +509,7 @@ class ObjectCaller:
         if arguments is None:
             pack_body = partial(body.pack, converts=calls.checks_arguments)
             arguments = await pack_anywhere(pack_body, args, kwargs)
-        if method.feature_level > calls.level:
+        if method.feature_level > calls.state.level:
             await self.require_level(group, method.feature_level, body.name)
         return await self.for_level(group, body, arguments) if has_typed(arguments) else arguments
 
@@ -518,8 +520,8 @@ class ObjectCaller:
         await self.require_level(group, TYPED_LEVEL, body.name, " with typed arguments")
 
         async def repack() -> dict[str, Any]:
-            run = partial(body.for_level, arguments, self._calls.level)
-            is_slow = self._calls.level < FINISHED_LEVEL and are_large((), arguments)
+            run = partial(body.for_level, arguments, self._state.level)
+            is_slow = self._state.level < FINISHED_LEVEL and are_large((), arguments)
             return await in_thread(run) if is_slow else run()
 
         with suppress(WireError):  # a stale query must work without a leader, so ask only if needed

@@ -52,23 +52,40 @@ class Running(NamedTuple):
     context: ApplyContext | None
 
 
-class Calls:
-    """The library's state for one replicated object, kept apart from the user's attributes.
+class ReplicatedState:
+    """The library's part of an object's replicated state. The attributes are the user's part.
 
-    A client's proxy has one too, in which only `group`, `version`, `level` and `caller` matter.
+    On a replica, only entries and snapshots change it. A client's proxy has only the `version`,
+    `level` and `is_strict` that it has last learned.
     """
 
-    def __init__(self, machine: Replicated) -> None:
-        self._machine = machine
-        self._running: Running | None = None
-        self.group: ObjectGroup | None = None
+    __slots__ = ("exchange", "fields", "is_strict", "level", "numbers", "quota", "version")
+
+    def __init__(self) -> None:
         self.version = 1
-        """The version in use, as known to this replica. 0 in a client that has not learned it."""
+        """The version in use. 0 in a client that has not learned it."""
         self.level: int = _features.FEATURE_LEVEL
         """The group's feature level, as of the entry that is being applied."""
         self.is_strict = False
-        """Whether a command that raises is undone. It is replicated state."""
+        """Whether a command that raises is undone."""
         self.numbers = Numbering()
+        self.quota: int | None = None
+        """The size limit of a built-in collection, in logical bytes."""
+        self.fields: FieldTable = {}
+        """The fields in use; see `_fields`."""
+        self.exchange: Exchange | None = None
+        """Timers, messages and transactions, which most groups lack."""
+
+
+class ObjectReplica:
+    """Runs the method bodies of one replica. Apart from `state`, all that it holds is local, and
+    may differ between replicas.
+    """
+
+    def __init__(self, machine: Replicated, state: ReplicatedState) -> None:
+        self.state: Final = state
+        self._machine = machine
+        self._running: Running | None = None
         self.journal: Journal | None = None
         """The undo journal, on a replica of a strict group."""
         self.has_history = False
@@ -79,12 +96,8 @@ class Calls:
         """The source version of the running migration, or 0. Callers in other threads must not see
         it, because the upgrade may still fail.
         """
-        self.quota: int | None = None
-        """The size limit of a built-in collection, in logical bytes. It is replicated state."""
         self.unknown: Sequence[str] = ()
         """Attributes of the last restored snapshot that the class does not set."""
-        self.fields: FieldTable = {}
-        """The fields in use; see `_fields`. It is replicated state."""
         self.parking: Parking | None = None
         """The parked queries of this replica. Most groups never have any."""
         self.handover: Handover | None = None
@@ -95,8 +108,6 @@ class Calls:
         """The monotonic clock of this replica's event loop. It works in any thread."""
         self.local: Any = None
         """What a built-in type keeps on this replica only. It is not part of the state."""
-        self.exchange: Exchange | None = None
-        """Timers, messages and transactions. It is replicated state, which most groups lack."""
         self.may_postpone = False
         """Whether the applier or a transaction calls on the event loop, and handles `Postponed`."""
         self.drops_result = False
@@ -107,14 +118,6 @@ class Calls:
         """The logged name of the latest command. That of its body may differ between releases."""
         self.plain_calls: Final = Counter[str]()
         """How often `_mistakes` has checked each plain method."""
-        self.caller: Final = ObjectCaller(self, machine)
-
-    @property
-    def checks_arguments(self) -> bool:
-        """Whether arguments must match their annotations before they enter the log. The keyword
-        counts too, because a caller may lag behind the entry that made the group strict.
-        """
-        return self.is_strict or self._machine._trioraft_is_strict
 
     @property
     def is_new(self) -> bool:
@@ -122,26 +125,23 @@ class Calls:
         return not (self.applied_name or self.has_history)
 
     @property
-    def lacks_strictness(self) -> bool:
-        """Whether the class is strict, and the group is not."""
-        return self._machine._trioraft_is_strict and not self.is_strict
-
-    @property
     def may_batch(self) -> bool:
         """Whether concurrent calls may share a request. Applying never asks."""
-        if self.level < BATCH_LEVEL:
+        if self.state.level < BATCH_LEVEL:
             return False
-        is_strict = self.is_strict or (self.lacks_strictness and self.is_new)  # or about to be
+        # A new group of a strict class is about to become strict.
+        is_strict = self.state.is_strict or (self._machine._trioraft_is_strict and self.is_new)
         return is_strict or is_built_in(type(self._machine))
 
     @property
     def may_number(self) -> bool:
         """Whether this node may start call numbers for the waiting line. Applying never asks."""
-        return self.may_batch and (self.is_strict or hides_index(type(self._machine)))
+        return self.may_batch and (self.state.is_strict or hides_index(type(self._machine)))
 
     def log_index(self, index: Index) -> Index:
         """Return the index of the entry that runs the command with this `context.index`."""
-        return self.numbers.entry or (self.exchange and self.exchange.applying) or index
+        state = self.state
+        return state.numbers.entry or (state.exchange and state.exchange.applying) or index
 
     @overload
     def run(self, body: Body, arguments: dict[str, Any], context: ApplyContext | None) -> bytes: ...
@@ -167,7 +167,7 @@ class Calls:
             VersionError: this code cannot decode the arguments of a command.
         """
         retired = self._machine._trioraft_migrations.retired.get(body)
-        if retired is not None and retired <= self.version:
+        if retired is not None and retired <= self.state.version:
             return encode_unknown(
                 f"the call is for an older version of {type(self._machine).__name__}, and its state"
                 f" was migrated to version {retired}: run the newer code in the calling program."
@@ -207,12 +207,13 @@ class Calls:
             if context is None:
                 return encode_result(result, body.name, body=body)
             self._note_run(body, context, None)
-            depth_max = limits_at(self.level).command_result_depth
-            typed = body if self.level >= TYPED_LEVEL else None
+            level = self.state.level
+            depth_max = limits_at(level).command_result_depth
+            typed = body if level >= TYPED_LEVEL else None
             if is_long:
-                encode = partial(encode_result, result, body.name, depth_max, typed, self.level)
+                encode = partial(encode_result, result, body.name, depth_max, typed, level)
                 raise Postponed(encode)
-            return encode_result(result, body.name, depth_max, typed, self.level)
+            return encode_result(result, body.name, depth_max, typed, level)
         finally:
             self._running = None
         try:
@@ -240,8 +241,8 @@ class Calls:
         if context is None:
             raise error
         failure = describe_failure(error, body.name, context)
-        if self.group is not None:
-            self.group.log_failure(failure, error)
+        if (group := self._machine._trioraft.group) is not None:
+            group.log_failure(failure, error)
         return encode_failure(failure)
 
     def begin_exchange(self) -> Exchange:
@@ -251,17 +252,17 @@ class Calls:
             ConfigError: the object stores its own state.
             VersionError: the group's feature level is too low.
         """
-        if self.exchange is None:
+        if self.state.exchange is None:
             check_exchange(self._machine)
-            self.exchange = Exchange(self._machine)
-        return self.exchange
+            self.state.exchange = Exchange(self._machine)
+        return self.state.exchange
 
     def end_draft(self, before: Exchange | None, *, is_kept: bool) -> None:
         """Keep or undo the timers and messages of a body, which began with this exchange."""
-        if self.exchange is not None:
-            self.exchange.end_draft(is_kept=is_kept)
+        if self.state.exchange is not None:
+            self.state.exchange.end_draft(is_kept=is_kept)
         if not is_kept:
-            self.exchange = before
+            self.state.exchange = before
 
     def notify(self, index: Index, topic: str | None, mark: int = 0) -> None:
         """Wake the queries that wait for `topic`, once the entry at `index` is applied.
@@ -270,7 +271,7 @@ class Calls:
             topic: None wakes all queries.
             mark: a number that rises with each notification; see `LocalGroup.wait_here`.
         """
-        exchange = self.exchange
+        exchange = self.state.exchange
         if self.parking is None or (exchange and exchange.transactions.is_trial):
             return
         index = self.log_index(index)
@@ -286,6 +287,38 @@ class Calls:
         running = self._running
         return running if running is not None and running.thread == threading.get_ident() else None
 
+
+class Calls:
+    """What the library keeps for one replicated object, apart from the user's attributes."""
+
+    __slots__ = ("__weakref__", "_machine", "caller", "group", "replica", "state")
+
+    def __init__(self, machine: Replicated) -> None:
+        self._machine = machine
+        self.group: ObjectGroup | None = None
+        self.state: Final = ReplicatedState()
+        """Equal on all replicas at the same index."""
+        self.replica: Final = ObjectReplica(machine, self.state)
+        """Local to this replica, and used in the thread that applies commands."""
+        self.caller: Final = ObjectCaller(self, machine)
+        """Local to the calling process, and used on its event loop."""
+
+    @property
+    def exchange(self) -> Exchange | None:
+        return self.state.exchange
+
+    @property
+    def checks_arguments(self) -> bool:
+        """Whether arguments must match their annotations before they enter the log. The keyword
+        counts too, because a caller may lag behind the entry that made the group strict.
+        """
+        return self.state.is_strict or self._machine._trioraft_is_strict
+
+    @property
+    def lacks_strictness(self) -> bool:
+        """Whether the class is strict, and the group is not."""
+        return self._machine._trioraft_is_strict and not self.state.is_strict
+
     def time(self) -> float:
         """Return the caller's wall-clock time, in seconds since the epoch."""
         return self.check("time").time()
@@ -296,9 +329,9 @@ class Calls:
         Raises:
             RuntimeError: the object is not in a group yet, or the caller is a method body.
         """
-        if self._running is None and self.group is not None:
+        if self.replica._running is None and self.group is not None:
             return self.group
-        running, name = self.running, type(self._machine).__name__
+        running, name = self.replica.running, type(self._machine).__name__
         if running is not None:
             text = "a body calls no command or query: put what they share into a plain method"
             raise RuntimeError(f"{running.method}() calls {name}.{method}(): {text}")

@@ -68,7 +68,7 @@ def check_exchange(machine: Replicated) -> None:
         VersionError: its group's feature level is too low.
     """
     check_takes_part(machine)
-    if (level := machine._trioraft.level) < EXCHANGE_LEVEL:
+    if (level := machine._trioraft.state.level) < EXCHANGE_LEVEL:
         raise VersionError(
             f"timers, messages and transactions need feature level {EXCHANGE_LEVEL}, and the group"
             f" is at level {level}: start or upgrade all its members"
@@ -83,7 +83,7 @@ def needs_exchange(machine: Replicated, body: Body) -> bool:
 def records_fields(machine: Replicated, call: Call) -> bool:
     """Whether an entry records fields. Below their feature level, it has no effect."""
     is_shaped = call[:2] == (UPGRADE, 1) and call.arguments.keys() == {FIELDS, EXTEND}
-    return is_shaped and machine._trioraft.level >= TYPED_LEVEL
+    return is_shaped and machine._trioraft.state.level >= TYPED_LEVEL
 
 
 def check_call(
@@ -168,23 +168,23 @@ def _check_body(machine: Replicated, call: Call, body: Body | None) -> Method[..
             f"{asked}{version} is not known to the contacted node, which may have a different or"
             " older class. Nothing is in the log"
         )
-    body.check_packed(call.arguments, machine._trioraft.level)
+    body.check_packed(call.arguments, machine._trioraft.state.level)
     if call.version > machine.version_in_use:
         raise BusyError(
             f"version {call.version} of {type(machine).__name__} is not in use yet on the"
             " contacted node"
         )
-    if is_typed_call and (unused := first_unused(call.arguments, machine._trioraft.fields)):
+    if is_typed_call and (unused := first_unused(call.arguments, machine._trioraft.state.fields)):
         raise BusyError(f"{unused} is not in use yet on the contacted node")
     method = machine._trioraft_methods[call.name]
     _check_level(machine, method.feature_level)
-    if machine._trioraft.level < EXCHANGE_LEVEL and needs_exchange(machine, body):
+    if machine._trioraft.state.level < EXCHANGE_LEVEL and needs_exchange(machine, body):
         _check_level(machine, EXCHANGE_LEVEL)
     return method
 
 
 def _check_level(machine: Replicated, level: int) -> None:
-    if level > machine._trioraft.level:
+    if level > machine._trioraft.state.level:
         raise BusyError(f"feature level {level} is not in use yet on the contacted node")
 
 

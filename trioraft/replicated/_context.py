@@ -14,7 +14,7 @@ from ._waiting import check_topic
 from .exchange import Exchange, MessageFailure, defer
 
 if TYPE_CHECKING:
-    from ._calls import Calls
+    from ._calls import ObjectReplica
 
 P = ParamSpec("P")
 
@@ -30,7 +30,7 @@ class CommandContext(ApplyContext):
     Their methods are commands, as in ``Shop.cancel``.
     """
 
-    _calls: Calls
+    _replica: ObjectReplica
 
     def notify(self, topic: str) -> None:
         """Wake the queries that wait for `topic`; see `NotYet`. They run after this command, unless
@@ -40,7 +40,7 @@ class CommandContext(ApplyContext):
             ConfigError: `topic` is not a string.
         """
         check_topic(topic)
-        self._calls.notify(self.index, topic)
+        self._replica.notify(self.index, topic)
 
     def call_later(
         self, delay: float, method: Command[P, Any], /, *args: P.args, **kwargs: P.kwargs
@@ -69,8 +69,8 @@ class CommandContext(ApplyContext):
     def cancel_timer(self, name: str) -> None:
         """Cancel the pending timer with this name, if there is one."""
         _check_name("timer", name)
-        check_exchange(self._calls._machine)
-        if self._calls.exchange is not None:
+        check_exchange(self._replica._machine)
+        if self._replica.state.exchange is not None:
             self._exchange()[0].cancel_timer(name)
 
     def send(
@@ -101,10 +101,12 @@ class CommandContext(ApplyContext):
     @property
     def failure(self) -> MessageFailure | None:
         """In a command that runs as the error handler of a message, why that failed."""
-        return None if self._calls.exchange is None else self._calls.exchange.failure
+        return (
+            None if self._replica.state.exchange is None else self._replica.state.exchange.failure
+        )
 
     def _set_timer(self, name: str | None, delay: float, *call: Any) -> None:
-        earliest = -DELAY_MAX if self._calls.level >= LETTERS_LEVEL else 0
+        earliest = -DELAY_MAX if self._replica.state.level >= LETTERS_LEVEL else 0
         check_seconds("delay", delay, earliest, DELAY_MAX)
         delay = max(delay, 0)
         deferred = self._defer_own(*call)
@@ -112,14 +114,14 @@ class CommandContext(ApplyContext):
         exchange.set_timer(command, name, self.time + delay, deferred)
 
     def _defer(self, method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
-        if (journal := self._calls.journal) is None:
-            return defer(method, args, kwargs, self._calls)
+        if (journal := self._replica.journal) is None:
+            return defer(method, args, kwargs, self._replica.state)
         with journal.paused():  # packing knows only the ordinary containers
             args, kwargs = SEPARATING.copy((args, kwargs), "an argument")
-        return defer(method, args, kwargs, self._calls)
+        return defer(method, args, kwargs, self._replica.state)
 
     def _defer_own(self, method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
-        deferred, machine = self._defer(method, args, kwargs), self._calls._machine
+        deferred, machine = self._defer(method, args, kwargs), self._replica._machine
         name = getattr(method, "_trioraft_method", method).name
         if not isinstance(machine._trioraft_methods.get(name), Command):
             raise TypeError(f"{type(machine).__name__} has no command {name}(): use send()")
@@ -127,13 +129,15 @@ class CommandContext(ApplyContext):
 
     def _exchange(self) -> tuple[Exchange, str]:
         """Return the exchange, and the logged name of the running command."""
-        running = self._calls.running
+        running = self._replica.running
         if running is None or running.context != self:
             raise RuntimeError("this context belongs to a command that has ended")
-        name = self._calls.applied_name
-        if isinstance(self._calls._machine._trioraft_methods.get(name), Query):  # in a transaction
+        name = self._replica.applied_name
+        if isinstance(
+            self._replica._machine._trioraft_methods.get(name), Query
+        ):  # in a transaction
             raise TypeError(f"{name}() is a query: only a command can use timers and messages")
-        return self._calls.begin_exchange(), name
+        return self._replica.begin_exchange(), name
 
 
 class SentMessage:

@@ -28,7 +28,7 @@ def body_of(machine: Replicated, call: Call) -> Body | None:
     if isinstance(method, Command):
         body = method.bodies.get(call.version)
     elif isinstance(method, Query) and call.version == QUERY_STEP:
-        body = method.bodies[method.in_use(machine._trioraft.version) or method.newest]
+        body = method.bodies[method.in_use(machine._trioraft.state.version) or method.newest]
     return body if body is not None and body.takes(call.arguments) else None
 
 
@@ -65,9 +65,9 @@ def needs_fields(machine: Replicated, command: bytes) -> bool:
     does before its first typed one; see `_fields`.
     """
     calls, own = machine._trioraft, fields_in_code(type(machine))
-    if own.keys() <= calls.fields.keys() or calls.caller.has_sent_fields(calls.fields):
+    if own.keys() <= calls.state.fields.keys() or calls.caller.has_sent_fields(calls.state.fields):
         return False
-    return calls.level >= TYPED_LEVEL and any(
+    return calls.state.level >= TYPED_LEVEL and any(
         not is_typed(packed) and not body.annotations.converter(name).is_plain
         for call in _own_calls(command)
         if (body := body_of(machine, call)) is not None
@@ -86,12 +86,12 @@ def convert_command(machine: Replicated, command: bytes, *, is_current: bool) ->
         WireError: an argument does not match its annotation.
         VersionError: it has a field or an enum member that is not in use.
     """
-    calls, codec, given = machine._trioraft, CallCodec(), _own_calls(command)
-    converted = [convert_call(machine, call, calls.level) for call in given]
+    state, codec, given = machine._trioraft.state, CallCodec(), _own_calls(command)
+    converted = [convert_call(machine, call, state.level) for call in given]
     if all(one is other for one, other in zip(given, converted, strict=True)):
         return command
     for call in converted if is_current else ():
-        if (unused := first_unused(call.arguments, calls.fields)) is not None:
+        if (unused := first_unused(call.arguments, state.fields)) is not None:
             raise VersionError(
                 f"{type(machine).__name__}.{call.name}(): {unused} is new, and not in use yet: call"
                 " upgrade() when all nodes run this code. Nothing is in the log"
@@ -123,7 +123,7 @@ def convert_question(machine: Replicated, question: Any) -> Any:
         case [str(name), dict(given)]:
             call = Call(name, QUERY_STEP, given)
             try:
-                converted = convert_call(machine, call, machine._trioraft.level)
+                converted = convert_call(machine, call, machine._trioraft.state.level)
             except MismatchError:
                 return question
             return question if converted is call else [name, converted.arguments]

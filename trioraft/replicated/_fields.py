@@ -87,7 +87,9 @@ def check_table(table: Any) -> FieldTable:
 
 def record_fields(machine: Replicated, fields: Any, extend: bool) -> FieldTable:
     """Apply an entry with a caller's fields, and return the table."""
-    table = machine._trioraft.fields.copy()  # snapshots and other threads may hold the old one
+    table = (
+        machine._trioraft.state.fields.copy()
+    )  # snapshots and other threads may hold the old one
     size = logical_size(table)
     for name, names in check_table(fields).items():
         if extend or name not in table:
@@ -96,5 +98,5 @@ def record_fields(machine: Replicated, fields: Any, extend: bool) -> FieldTable:
             growth -= logical_size([name, table[name]]) if name in table else 0
             if size + growth <= _TABLE_BYTES_MAX:
                 table[name], size = merged, size + growth
-    machine._trioraft.fields = table
+    machine._trioraft.state.fields = table
     return table

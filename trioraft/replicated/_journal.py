@@ -39,6 +39,7 @@ from .values import (
 
 if TYPE_CHECKING:
     from ._body import Body
+    from ._calls import Calls
     from ._replicated import Replicated
 
 _NOT_COPIED: Final = IMMUTABLE | {MethodType}
@@ -98,7 +99,7 @@ class Journal:
         """
         machine = self._machine
         calls, is_trial, is_kept = machine._trioraft, self._before is not None, False
-        exchange, self._stored = calls.exchange, read_attributes(machine)
+        exchange, self._stored = calls.state.exchange, read_attributes(machine)
         if not is_trial:
             self._before = self._stored.copy()
         self._thread = threading.get_ident()
@@ -113,7 +114,7 @@ class Journal:
             self._stop()
             if not is_trial:
                 self.end(is_kept=is_kept)
-                calls.end_draft(exchange, is_kept=is_kept)
+                calls.replica.end_draft(exchange, is_kept=is_kept)
         return result
 
     def _is_long(self, body: Body) -> bool:
@@ -121,9 +122,9 @@ class Journal:
         exchange cannot, because it has changed more than the attributes.
         """
         machine, calls = self._machine, self._machine._trioraft
-        if not (calls.may_postpone and machine._trioraft_is_strict) or body.is_built_in:
+        if not (calls.replica.may_postpone and machine._trioraft_is_strict) or body.is_built_in:
             return False
-        if calls.exchange is not None and calls.exchange.applying:
+        if calls.state.exchange is not None and calls.state.exchange.applying:
             return False
         thread, self._thread = self._thread, 0  # or reading the attributes would use them all
         attributes, self._thread = read_attributes(machine), thread
@@ -286,9 +287,10 @@ def _intercept(kind: type[Replicated]) -> None:
         if name == "_trioraft" or type(value) in _NOT_COPIED:
             return value
         try:
-            journal = inner(machine, "_trioraft").journal
+            calls: Calls = inner(machine, "_trioraft")
         except AttributeError:  # a `__setattr__` runs during `__new__`
             return value
+        journal = calls.replica.journal
         return value if journal is None or not journal._thread else journal.use(name, value)
 
     vars(get_attribute)["_trioraft_intercepts"] = True

@@ -40,7 +40,7 @@ from .values import (
 )
 
 if TYPE_CHECKING:
-    from ._calls import Calls
+    from ._calls import ReplicatedState
     from ._replicated import Replicated
 
 P = ParamSpec("P")
@@ -122,7 +122,7 @@ class Method(Generic[P, R]):
         _machine: Any,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
-        _sender: Calls | None = None,
+        _sender: ReplicatedState | None = None,
     ) -> tuple[tuple[Any, ...], dict[str, Any], Callable[[Any], Any]]:
         """Return the arguments for a step, and a function for its result. Only the methods of typed
         collections change them. For a timer or a message, `_sender` has the running command.

@@ -119,12 +119,12 @@ def _upgrade(machine: Replicated, version: int, is_trial: bool) -> int:
     Raises:
         MigrationError: a migration failed. Its exception is the cause.
     """
-    calls, before = machine._trioraft, machine._trioraft.version
+    calls, before = machine._trioraft, machine._trioraft.state.version
     steps = [step for step in machine._trioraft_migrations.steps if before < step[0] <= version]
     if not steps:
-        calls.version = before if is_trial else max(before, version)
-        return calls.version
-    exchange, doing, name = calls.exchange, "copying the state", steps[0][1].__qualname__
+        calls.state.version = before if is_trial else max(before, version)
+        return calls.state.version
+    exchange, doing, name = calls.state.exchange, "copying the state", steps[0][1].__qualname__
 
     def migrate(roll_back: Callable[[], None]) -> dict[str, Any] | None:
         """Return the new attributes if they are still to be checked. Tasks may run meanwhile, so
@@ -133,27 +133,27 @@ def _upgrade(machine: Replicated, version: int, is_trial: bool) -> int:
         nonlocal doing
         try:
             for number, function in steps:
-                calls.migrating_from = number - 1
+                calls.replica.migrating_from = number - 1
                 doing = f"{function.__qualname__}(), the migration to version {number},"
                 function(machine)
             doing = "checking the migrated state"
-            if calls.journal is not None:
-                calls.journal.settle()
+            if calls.replica.journal is not None:
+                calls.replica.journal.settle()
                 _check_attributes(machine, read_attributes(machine))
             elif machine._trioraft_saves_attributes():
                 return read_attributes(machine)
             else:
                 for record in machine.save():
                     encode_value(record)
-            calls.version = before if is_trial else version
+            calls.state.version = before if is_trial else version
             return None
         finally:
-            if calls.version == before:
+            if calls.state.version == before:
                 roll_back()
 
     def keep(migrated: dict[str, Any]) -> None:
         write_attributes(machine, migrated)
-        calls.version = version
+        calls.state.version = version
 
     try:
         migrated = on_loop(machine, partial(migrate, _keep_state(machine)), name)
@@ -167,10 +167,10 @@ def _upgrade(machine: Replicated, version: int, is_trial: bool) -> int:
             f" version {before}"
         ) from error
     finally:
-        calls.migrating_from, is_kept = 0, calls.version != before
-        calls.end_draft(exchange, is_kept=is_kept)
+        calls.replica.migrating_from, is_kept = 0, calls.state.version != before
+        calls.replica.end_draft(exchange, is_kept=is_kept)
         machine._trioraft_replaced()
-    return calls.version
+    return calls.state.version
 
 
 UPGRADE_BODY: Final = Body(_upgrade)
@@ -195,8 +195,8 @@ def logged_bodies(cls: type[Replicated]) -> dict[tuple[str, int], Body]:
 def _keep_state(machine: Replicated) -> Callable[[], None]:
     """Return a function that restores the current state."""
     calls = machine._trioraft
-    if calls.journal is not None:
-        return partial(calls.journal.end, is_kept=False)
+    if calls.replica.journal is not None:
+        return partial(calls.replica.journal.end, is_kept=False)
     if not machine._trioraft_saves_attributes():
         return keep_saved(machine)
     attributes = read_attributes(machine)
@@ -207,7 +207,9 @@ def _keep_state(machine: Replicated) -> Callable[[], None]:
 
     for name, value in attributes.items():
         if type(value) is SortedDict:
-            is_shallow = calls.level < EXACT_LEVEL or name in library_attributes(type(machine))
+            is_shallow = calls.state.level < EXACT_LEVEL or name in library_attributes(
+                type(machine)
+            )
             copies[id(value)] = (
                 value.copy() if is_shallow else value._copy_with(copy_values, "deepcopy")
             )
@@ -231,5 +233,5 @@ def _check_attributes(machine: Replicated, attributes: dict[str, Any]) -> None:
     # A `SortedDict` may hold millions of values: the background check of the state covers these.
     small = {name: value for name, value in attributes.items() if type(value) is not SortedDict}
     frozen = freeze_attributes(small, owner)
-    for record in to_records(frozen, type(machine), machine._trioraft.level):
+    for record in to_records(frozen, type(machine), machine._trioraft.state.level):
         encode_value(record)

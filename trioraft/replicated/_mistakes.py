@@ -138,7 +138,7 @@ def _watched(kind: type, attribute: str, function: Callable[..., Any]) -> Callab
         if count >= _CALLS_MAX and vars(kind).get(attribute) is method:
             type.__setattr__(kind, attribute, function)
         calls = getattr(args[0], "_trioraft", None) if args else None
-        if calls is None or calls._running is not None or calls.group is None:
+        if calls is None or calls.replica._running is not None or calls.group is None:
             return function(*args, **kwargs)
         machine, name = args[0], function.__qualname__
         before = _copy_state(machine, name)
@@ -170,11 +170,11 @@ def _is_awaiting(frame: FrameType) -> bool:
 
 def _copy_state(machine: Replicated, method: str) -> dict[str, Any] | None:
     """Return a copy of the state, or None if this call is not checked."""
-    checks = machine._trioraft.plain_calls
+    checks = machine._trioraft.replica.plain_calls
     # NB: with `blocking = True`, commands change the state in another thread meanwhile.
     if checks[method] >= _CHECKS_MAX or machine.blocking or isinstance(machine, _Stub):
         return None
-    if machine._trioraft.loop is not None or is_large(read_attributes(machine).values()):
+    if machine._trioraft.replica.loop is not None or is_large(read_attributes(machine).values()):
         checks[method] += 1  # copying it would block the event loop
         return None
     began = time.thread_time()

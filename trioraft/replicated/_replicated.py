@@ -240,11 +240,12 @@ class Replicated(StateMachine):
         Raises:
             RuntimeError: accessed outside a command body.
         """
-        running = self._trioraft.running
+        replica = self._trioraft.replica
+        running = replica.running
         if running is None or running.context is None:
             raise RuntimeError(f"{type(self).__name__}.context is for the bodies of commands")
         context = tuple.__new__(CommandContext, running.context)
-        context._calls = self._trioraft
+        context._replica = replica
         return context
 
     @property
@@ -253,7 +254,11 @@ class Replicated(StateMachine):
         a method body, it is the version of the state, and equal on all replicas.
         """
         calls = self._trioraft
-        return calls.migrating_from if calls.migrating_from and calls.running else calls.version
+        return (
+            calls.replica.migrating_from
+            if calls.replica.migrating_from and calls.replica.running
+            else calls.state.version
+        )
 
     async def upgrade(self, *, force: bool = False) -> int:
         """Upgrade the group to the newest version in this code, and return that version.
@@ -284,9 +289,9 @@ class Replicated(StateMachine):
         version = await upgrade_to(self, self._trioraft_newest, force=force)
         if own := fields_in_code(type(self)):
             calls, group = self._trioraft, self._trioraft.check("upgrade")
-            if calls.level < TYPED_LEVEL:
+            if calls.state.level < TYPED_LEVEL:
                 await group.retry(group.read_barrier)
-            if calls.level >= TYPED_LEVEL:  # below it, no fields are recorded yet
+            if calls.state.level >= TYPED_LEVEL:  # below it, no fields are recorded yet
                 await calls.caller.send_fields(group, own, extend=True)
         if self._trioraft.lacks_strictness:
             await self._trioraft.caller.make_strict(self._trioraft.check("upgrade"))
@@ -346,10 +351,10 @@ class Replicated(StateMachine):
         Raises:
             WireError: the records are malformed, or have no attribute in common with `__init__`.
         """
-        initial = unpack_attributes(self._trioraft.initial, type(self))
+        initial = unpack_attributes(self._trioraft.replica.initial, type(self))
         found = from_records(records, type(self))
         if found.pop(IS_NEW, None) is GONE:
-            self._trioraft.has_history = False
+            self._trioraft.replica.has_history = False
         # NB: otherwise the object would look empty, and accept commands that the correct class
         # cannot apply.
         if initial and found and initial.keys().isdisjoint(found):
@@ -364,7 +369,7 @@ class Replicated(StateMachine):
         write_attributes(self, attributes)
         calls = self._trioraft
         unknown = unknown_attributes(type(self), Replicated, initial, found)
-        calls.unknown = [name for name in unknown if name in attributes]
+        calls.replica.unknown = [name for name in unknown if name in attributes]
         for warning in _unknown_warning(self):
             _log.warning("group %s: %s", "?" if calls.group is None else calls.group.id, warning)
 
@@ -382,25 +387,25 @@ class Replicated(StateMachine):
 
     def apply(self, command: Call, context: ApplyContext) -> bytes:
         """:meta private:"""
-        calls, (name, version, arguments) = self._trioraft, command
-        method = self._trioraft_methods.get(name)
-        if (numbers := calls.numbers).is_used:
+        replica, (name, version, arguments) = self._trioraft.replica, command
+        state, method = replica.state, self._trioraft_methods.get(name)
+        if (numbers := state.numbers).is_used:
             group_id, index, term, node_id, time = context
             numbers.entry = index
             if not name.startswith(PREFIX):  # the exchange numbers the calls that it runs
                 number = numbers.entry + numbers.lead + numbers.place
                 context = tuple.__new__(ApplyContext, (group_id, number, term, node_id, time))
         # The common case avoids the cost of another call.
-        if calls.exchange is None and isinstance(method, Command):
+        if state.exchange is None and isinstance(method, Command):
             body = method.bodies.get(version)
             if body is not None and body.takes(arguments):
-                calls.applied_name = name
-                return calls.run(body, arguments, context)
-        if method is None and calls.may_postpone and Walker(self).is_long(command):
+                replica.applied_name = name
+                return replica.run(body, arguments, context)
+        if method is None and replica.may_postpone and Walker(self).is_long(command):
             raise Postponed
         if name.startswith(PREFIX):
             return apply_entry(self, command, context)
-        if calls.exchange is not None and (refusal := calls.exchange.refusal(command)) is not None:
+        if state.exchange is not None and (refusal := state.exchange.refusal(command)) is not None:
             return refusal
         return self._trioraft_apply(command, context)
 
@@ -413,13 +418,13 @@ class Replicated(StateMachine):
         method = self._trioraft_methods.get(command.name)
         body = method.bodies.get(command.version) if isinstance(method, Command) else None
         if may_query and command.version == QUERY_STEP and isinstance(method, Query):
-            if (version := method.in_use(self._trioraft.version)) is None:
+            if (version := method.in_use(self._trioraft.state.version)) is None:
                 return encode_unknown(f"{method.body.name}() is not in use yet: call upgrade()")
             body = method.bodies[version]
         if body is None or not body.takes(command.arguments):
             raise _unknown(self, command, method, body)
-        self._trioraft.applied_name = command.name
-        return self._trioraft.run(body, command.arguments, context)
+        self._trioraft.replica.applied_name = command.name
+        return self._trioraft.replica.run(body, command.arguments, context)
 
     def query(self, query: Any) -> Any:
         """:meta private:"""
@@ -428,11 +433,11 @@ class Replicated(StateMachine):
                 for value in arguments.values():
                     if (
                         type(value) not in UNCHANGING
-                        and self._trioraft.may_postpone
+                        and self._trioraft.replica.may_postpone
                         and is_large([value])
                     ):
                         raise Postponed
-                method, exchange = self._trioraft_methods.get(name), self._trioraft.exchange
+                method, exchange = self._trioraft_methods.get(name), self._trioraft.state.exchange
                 if not isinstance(method, Query):
                     if name == BATCH:
                         return answer_batch(self, arguments)
@@ -454,13 +459,14 @@ class Replicated(StateMachine):
 
     def _trioraft_query(self, name: str, arguments: dict[str, Any], is_local: bool = False) -> Any:
         """Run a query, even if a transaction has locked the object."""
+        state, replica = self._trioraft.state, self._trioraft.replica
         method = self._trioraft_methods.get(name)
         if isinstance(method, Query) and method.body.takes(arguments):
-            version = method.in_use(self._trioraft.version)
+            version = method.in_use(state.version)
             if version is not None:
-                return self._trioraft.run(method.bodies[version], arguments, None, is_local)
+                return replica.run(method.bodies[version], arguments, None, is_local)
             return encode_unknown(
-                f"version {self._trioraft.version} is in use, and {method.body.name}()"
+                f"version {state.version} is in use, and {method.body.name}()"
                 f" needs version {min(method.bodies)}: call upgrade() when all nodes run"
                 " this code"
             )
@@ -500,7 +506,7 @@ class Replicated(StateMachine):
 
     def _trioraft_warnings(self) -> Sequence[str]:
         calls, warnings = self._trioraft, [*_unknown_warning(self)]
-        if calls.lacks_strictness and not calls.is_new:
+        if calls.lacks_strictness and not calls.replica.is_new:
             warnings.append(
                 f"{type(self).__name__} is strict, but the group is not, so a command that raises"
                 " keeps its changes: once all nodes run this code, call upgrade() or run"
@@ -509,33 +515,37 @@ class Replicated(StateMachine):
         return tuple(warnings)
 
     def _trioraft_detach_views(self) -> None:
-        if self._trioraft.is_strict:  # its views share the stored values
+        if self._trioraft.state.is_strict:  # its views share the stored values
             with contextlib.suppress(WireError):  # the view reports it
                 copies = freeze_attributes(read_attributes(self), "", SEPARATING)
                 write_attributes(self, copies)
 
     def _trioraft_has_exchange(self) -> bool:
-        return self._trioraft.exchange is not None
+        return self._trioraft.state.exchange is not None
 
     def _trioraft_pending(self, keys: Collection[str]) -> Pending | None:
-        exchange = self._trioraft.exchange
+        exchange = self._trioraft.state.exchange
         return None if exchange is None else summarize(exchange, keys)
 
     def _trioraft_lock(self, index: float = math.inf) -> tuple[PendingLock | None, Index]:
         """Return the lock, unless it began after `index`, and `Exchange.applying`. Thread-safe."""
-        if (exchange := self._trioraft.exchange) is None:
+        if (exchange := self._trioraft.state.exchange) is None:
             return None, 0
         # NB: in this order. A lock ends before its commit runs.
         lock, applying = exchange.transactions.locked(), exchange.applying
         # A call number does not tell when the lock began, so that may have been before `index`.
-        if lock is None or (lock.first > index and not self._trioraft.numbers.is_used):
+        if lock is None or (lock.first > index and not self._trioraft.state.numbers.is_used):
             return None, applying
         return PendingLock(lock.key, lock.coordinator, lock.awaited, lock.time), applying
 
     def _trioraft_upgrade_level(self, version: int) -> int:
         """Return the feature level below which an upgrade to `version` is unsafe."""
         steps = self._trioraft_migrations.steps
-        due = {function for number, function in steps if self._trioraft.version < number <= version}
+        due = {
+            function
+            for number, function in steps
+            if self._trioraft.state.version < number <= version
+        }
         if due and due & exchange_users(type(self)):
             return EXCHANGE_LEVEL
         return int(self._trioraft_migrates(version))  # feature level 0 runs no migrations
@@ -543,7 +553,7 @@ class Replicated(StateMachine):
     def _trioraft_migrates(self, version: int) -> bool:
         """Whether an upgrade to `version` changes the state, and so may fail."""
         steps = self._trioraft_migrations.steps
-        return any(self._trioraft.version < number <= version for number, _ in steps)
+        return any(self._trioraft.state.version < number <= version for number, _ in steps)
 
     def _trioraft_condition(self, answer: bytes | Batch) -> Condition | None:
         """Return what a query with this outcome waits for, or None if it has a result."""
@@ -554,7 +564,7 @@ class Replicated(StateMachine):
         return lock_in(answer) is not None
 
     def _trioraft_set_level(self, level: int) -> None:
-        self._trioraft.level = level
+        self._trioraft.state.level = level
 
     def _trioraft_is_local(self, error: BaseException) -> bool:
         """Whether an exception from a command body may be specific to this replica."""
@@ -569,10 +579,10 @@ class Replicated(StateMachine):
     def snapshot(self) -> Iterable[Any]:
         """:meta private:"""
         refuse_generator(self, "save")
-        head: Iterable[Any] = [header_of(self._trioraft)]
+        head: Iterable[Any] = [header_of(self._trioraft.state)]
         if exchanged := _freeze_exchange(self):
             head = itertools.chain(head, Exchange.records(exchanged))
-        if self._trioraft.lacks_strictness and self._trioraft.is_new:
+        if self._trioraft.lacks_strictness and self._trioraft.replica.is_new:
             head = itertools.chain(head, _to_records(self, {IS_NEW: GONE}))
         if (type(self).save, type(self).digest) != (Replicated.save, Replicated.digest):
             return PrefixedView(head, self.save())
@@ -580,28 +590,29 @@ class Replicated(StateMachine):
         frozen = _freeze(self)
         kind, started = type(self), StartedDigests()
         digest = functools.partial(_digest, kind, frozen, exchanged, started)
-        encoded = to_records(frozen, kind, self._trioraft.level, started)
+        encoded = to_records(frozen, kind, self._trioraft.state.level, started)
         return PrefixedView(head, _to_records(self, frozen), digest, encoded)
 
     def restore(self, records: Iterator[Any]) -> None:
         """:meta private:"""
+        state, replica = self._trioraft.state, self._trioraft.replica
         header = read_header(next(records, None), type(self))
         if header.is_strict:
             check_can_be_strict(self)
         exchange = Exchange(self) if header.has_exchange else None
-        self._trioraft.has_history = True
+        replica.has_history = True
         if exchange is not None:
             exchange.load(records)
         self.load(records)
         if header.is_strict:
             begin_journal(self)
         else:  # a repair may go back to an earlier state
-            self._trioraft.journal, self._trioraft.is_strict = None, False
-        self._trioraft.exchange = exchange
-        self._trioraft.fields = header.fields
-        self._trioraft.version = header.version
-        self._trioraft.quota = header.quota
-        self._trioraft.numbers = header.numbers
+            replica.journal, state.is_strict = None, False
+        state.exchange = exchange
+        state.fields = header.fields
+        state.version = header.version
+        state.quota = header.quota
+        state.numbers = header.numbers
         self._trioraft_replaced()
 
 
@@ -615,7 +626,7 @@ def commands_of(kind: type[Replicated]) -> dict[str, Command[..., Any]]:
 
 
 def _unknown_warning(machine: Replicated) -> Iterator[str]:
-    if names := [name for name in machine._trioraft.unknown if hasattr(machine, name)]:
+    if names := [name for name in machine._trioraft.replica.unknown if hasattr(machine, name)]:
         yield (
             f"the snapshot has state that {type(machine).__name__} no longer sets:"
             f" {repr_of(names)[1:-1]}. It is kept, but the code may not see it. Set it in"
@@ -624,7 +635,7 @@ def _unknown_warning(machine: Replicated) -> Iterator[str]:
 
 
 def _to_records(machine: Replicated, frozen: dict[str, Any]) -> Iterator[Any]:
-    return to_records(frozen, type(machine), machine._trioraft.level)
+    return to_records(frozen, type(machine), machine._trioraft.state.level)
 
 
 def _digest(
@@ -638,15 +649,17 @@ def _digest(
 
 
 def _freeze_exchange(machine: Replicated) -> dict[str, Any]:
-    exchange = machine._trioraft.exchange
+    exchange = machine._trioraft.state.exchange
     return {} if exchange is None else exchange.freeze()
 
 
 def _freeze(machine: Replicated) -> dict[str, Any]:
     """Copy the current attributes, marking deleted ones with `GONE`."""
     attributes = read_attributes(machine, Replicated)
-    deleted = dict.fromkeys(sorted(machine._trioraft.initial.keys() - attributes.keys()), GONE)
-    if machine._trioraft.is_strict:
+    deleted = dict.fromkeys(
+        sorted(machine._trioraft.replica.initial.keys() - attributes.keys()), GONE
+    )
+    if machine._trioraft.state.is_strict:
         return view_of(attributes) | deleted
     kind, copier = type(machine), Copier.for_view()
     return freeze_attributes(attributes, kind.__name__, copier, library_attributes(kind)) | deleted
@@ -663,19 +676,21 @@ def _apply_upgrade(machine: Replicated, call: Call, context: ApplyContext) -> by
     """
     version, newest = call.version, machine._trioraft_newest
     if records_fields(machine, call):
-        return machine._trioraft.run(FIELDS_BODY, call.arguments, context)
-    if call == STRICT_CALL and machine._trioraft.level >= STRICT_LEVEL:
+        return machine._trioraft.replica.run(FIELDS_BODY, call.arguments, context)
+    if call == STRICT_CALL and machine._trioraft.state.level >= STRICT_LEVEL:
         check_can_be_strict(machine)
-        return machine._trioraft.run(STRICT_BODY, call.arguments, context)
+        return machine._trioraft.replica.run(STRICT_BODY, call.arguments, context)
     if version > newest:
         text = f"the group was upgraded to version {version} of {type(machine).__name__}"
         raise VersionError(
             f"{text}, and the code of this node is at version {newest}: start it with the newer"
             " code"
         )
-    machine._trioraft.notify(context.index, None)  # the state and the bodies of queries may change
+    machine._trioraft.replica.notify(
+        context.index, None
+    )  # the state and the bodies of queries may change
     arguments = {"version": version, "is_trial": TRIAL in call.arguments}
-    return machine._trioraft.run(UPGRADE_BODY, arguments, context)
+    return machine._trioraft.replica.run(UPGRADE_BODY, arguments, context)
 
 
 def _unknown(
@@ -718,7 +733,7 @@ def _record_initial_state(cls: type[Replicated]) -> None:
         init(machine, *args, **kwargs)
         if type(machine) is cls and machine._trioraft_saves_attributes():
             with contextlib.suppress(WireError):  # `check_replicated` raises it later
-                machine._trioraft.initial = pack_state(machine)
+                machine._trioraft.replica.initial = pack_state(machine)
 
     init_and_record.noting = cls  # type: ignore[attr-defined]  # a function takes any attribute
     cls.__init__ = init_and_record  # type: ignore[method-assign, assignment]  # on purpose

@@ -10,7 +10,7 @@ from ..group import Numbering
 from ._fields import FieldTable, check_table
 
 if TYPE_CHECKING:
-    from ._calls import Calls
+    from ._calls import ReplicatedState
     from ._replicated import Replicated
 
 _MARK: Final = "replicated object"
@@ -51,19 +51,19 @@ class Header(NamedTuple):
     numbers: Numbering
 
 
-def header_of(calls: Calls) -> list[Any]:
+def header_of(state: ReplicatedState) -> list[Any]:
     """Return the header of a snapshot, in the oldest format that can hold it."""
-    has_exchange, both = calls.exchange is not None, [calls.quota, calls.fields]
+    has_exchange, both = state.exchange is not None, [state.quota, state.fields]
     rest: list[Any]
-    if calls.numbers.is_used:
-        form, rest = _FLAGS_FORMAT, [*both, has_exchange, calls.is_strict, calls.numbers.record()]
-    elif calls.is_strict or (calls.exchange is not None and calls.exchange.has_added_state):
-        form, rest = _FLAGS_FORMAT, [*both, has_exchange, calls.is_strict]
-    elif has_exchange or calls.fields:
+    if state.numbers.is_used:
+        form, rest = _FLAGS_FORMAT, [*both, has_exchange, state.is_strict, state.numbers.record()]
+    elif state.is_strict or (state.exchange is not None and state.exchange.has_added_state):
+        form, rest = _FLAGS_FORMAT, [*both, has_exchange, state.is_strict]
+    elif has_exchange or state.fields:
         form, rest = _EXCHANGE_FORMAT if has_exchange else _FIELDS_FORMAT, both
     else:
-        form, rest = (_FIRST_FORMAT, []) if calls.quota is None else (_QUOTA_FORMAT, both[:1])
-    return [_MARK, form, calls.version, *rest]
+        form, rest = (_FIRST_FORMAT, []) if state.quota is None else (_QUOTA_FORMAT, both[:1])
+    return [_MARK, form, state.version, *rest]
 
 
 def read_header(record: Any, kind: type[Replicated]) -> Header:

@@ -106,8 +106,8 @@ def changes_stay(machine: Replicated) -> str:
 def begin_journal(machine: Replicated) -> None:
     """Make a replica strict. Its state must have no aliases, as after `__init__` or a restore."""
     calls = machine._trioraft
-    calls.journal, calls.is_strict = calls.journal or Journal(machine), True
-    calls.journal.drop_unused()
+    calls.replica.journal, calls.state.is_strict = calls.replica.journal or Journal(machine), True
+    calls.replica.journal.drop_unused()
 
 
 def _become_strict(machine: Replicated, strict: Any) -> int:
@@ -116,7 +116,7 @@ def _become_strict(machine: Replicated, strict: Any) -> int:
     Raises:
         WireError: the state has a value that a strict group cannot hold. Nothing was changed.
     """
-    if not machine._trioraft.is_strict:
+    if not machine._trioraft.state.is_strict:
         copier, kind = Copier.for_view(is_exact=True), type(machine)
         attributes = freeze_attributes(read_attributes(machine), kind.__name__, copier)
         for name, value in attributes.items():
@@ -124,7 +124,7 @@ def _become_strict(machine: Replicated, strict: Any) -> int:
             _check_keys(kind, name, value)
         write_attributes(machine, attributes)
         begin_journal(machine)
-    return machine._trioraft.version
+    return machine._trioraft.state.version
 
 
 def _check_keys(kind: type, name: str, value: Any) -> None:

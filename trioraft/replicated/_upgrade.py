@@ -41,15 +41,15 @@ async def upgrade_to(machine: Replicated, version: int, *, force: bool) -> int:
     calls, name = machine._trioraft, type(machine).__name__
     group = calls.check("upgrade")
     group.loop_guard.check(f"{name}.upgrade")
-    if calls.version < version:
+    if calls.state.version < version:
         # The caller's view of the version and of the membership may be stale.
         await group.retry(group.read_barrier)
-    if calls.version >= version:
+    if calls.state.version >= version:
         await trio.lowlevel.checkpoint()
-        return calls.version
+        return calls.state.version
     if not force:
         check_code_versions(name, version, await group.code_versions())
-        if (level := machine._trioraft_upgrade_level(version)) > calls.level:
+        if (level := machine._trioraft_upgrade_level(version)) > calls.state.level:
             await calls.caller.require_level(group, level, f"{name}.upgrade")
 
     async def propose(**arguments: bool) -> int:

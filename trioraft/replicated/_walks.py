@@ -58,7 +58,7 @@ class Walker:
             return copies and self.has_large_state()
         size, message = _bytes_in([*arguments.values()]), arguments.get("message")
         may_copy = "plan" in arguments or (type(message) is list and message[:1] == ["prepare"])
-        if (exchange := machine._trioraft.exchange) is not None:
+        if (exchange := machine._trioraft.state.exchange) is not None:
             lock = exchange.transactions.locked()
             size += exchange.line_bytes + (_bytes_in(lock.steps) if lock else 0)
             may_copy = may_copy or any(item[0] == "steps" for _, item in exchange.line.items_from())
@@ -80,12 +80,12 @@ class Walker:
         return _survey(machine) if has_built_in_bodies or _may_leave_loop(machine) else None
 
     def run_in_thread(self, code: Callable[[], T], report: Callable[[str, float], None]) -> T:
-        calls = self._machine._trioraft
-        calls.may_postpone, calls.loop = False, Loop(self._machine, report)
+        replica = self._machine._trioraft.replica
+        replica.may_postpone, replica.loop = False, Loop(self._machine, report)
         try:
             return code()
         finally:
-            calls.may_postpone, calls.loop = True, None
+            replica.may_postpone, replica.loop = True, None
 
 
 class Loop:
@@ -107,15 +107,15 @@ class Loop:
         return trio.from_thread.run(self._run, code, name).unwrap()
 
     async def _run(self, code: Callable[[], T], name: str) -> outcome.Outcome[T]:
-        calls, begun = self._machine._trioraft, perf_counter()
-        running = calls._running
-        calls.loop, calls._running = (
+        replica, begun = self._machine._trioraft.replica, perf_counter()
+        running = replica._running
+        replica.loop, replica._running = (
             None,
             running and running._replace(thread=threading.get_ident()),
         )
         # NB: captured here, because a coroutine would turn `StopIteration` into another error.
         result = outcome.capture(code)
-        calls.loop, calls._running = self, running
+        replica.loop, replica._running = self, running
         self._report(f"{name}()", perf_counter() - begun)
         return result
 
@@ -126,7 +126,7 @@ def on_loop(machine: Replicated, code: Callable[[], T], name: str) -> T:
     Args:
         name: the method to report if `code` blocks the event loop for too long.
     """
-    loop = machine._trioraft.loop
+    loop = machine._trioraft.replica.loop
     return code() if loop is None else loop.call(code, name)
 
 
@@ -142,22 +142,28 @@ def run_then(code: Callable[[], T], finish: Callable[[T], None]) -> None:
 @contextmanager
 def postponing(machine: Replicated, is_allowed: bool, drops_result: bool) -> Iterator[None]:
     """Decide whether a body with a large or needless result raises `Postponed`, or encodes it."""
-    calls = machine._trioraft
-    before, calls.may_postpone, calls.drops_result = calls.may_postpone, is_allowed, drops_result
+    replica = machine._trioraft.replica
+    before, replica.may_postpone, replica.drops_result = (
+        replica.may_postpone,
+        is_allowed,
+        drops_result,
+    )
     try:
         yield
     finally:
-        calls.may_postpone, calls.drops_result = before, False
+        replica.may_postpone, replica.drops_result = before, False
 
 
 def open_step(machine: Replicated, step: bytes) -> Call:
     """Decode a step of a transaction for one run. A worker thread unpacks its arguments too."""
     calls, call = machine._trioraft, CallCodec().decode(step)
     method = machine._trioraft_methods.get(call.name)
-    if calls.loop is None or calls.level < FINISHED_LEVEL or method is None:
+    if calls.replica.loop is None or calls.state.level < FINISHED_LEVEL or method is None:
         return call
     is_query = call.version == QUERY_STEP and isinstance(method, Query)
-    body = method.bodies.get((method.in_use(calls.version) or 0) if is_query else call.version)
+    body = method.bodies.get(
+        (method.in_use(calls.state.version) or 0) if is_query else call.version
+    )
     return call if body is None else call._replace(arguments=body.unpack_ahead(call.arguments))
 
 
@@ -174,7 +180,9 @@ def _is_built_in(machine: Replicated) -> bool:
 
 def _may_leave_loop(machine: Replicated) -> bool:
     # The code counts too: after a rollback, a strict group has a class that never agreed to this.
-    return _is_built_in(machine) or (machine._trioraft.is_strict and machine._trioraft_is_strict)
+    return _is_built_in(machine) or (
+        machine._trioraft.state.is_strict and machine._trioraft_is_strict
+    )
 
 
 def _state_of(machine: Replicated) -> Iterable[Any]:
@@ -184,7 +192,7 @@ def _state_of(machine: Replicated) -> Iterable[Any]:
 def _has_long_copy(machine: Replicated) -> bool:
     """Whether the copy for a trial or a view is a long walk."""
     shared = library_attributes(type(machine))
-    return not machine._trioraft.is_strict and is_large(
+    return not machine._trioraft.state.is_strict and is_large(
         value
         for name, value in read_attributes(machine).items()
         if name not in shared or type(value) is not SortedDict

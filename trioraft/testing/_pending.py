@@ -22,7 +22,7 @@ def pending_work(
         replica_of: returns an up-to-date replica of a message's target.
     """
     machine: Any = group.machine
-    if (exchange := calls_of(machine).exchange) is None:
+    if (exchange := calls_of(machine).state.exchange) is None:
         return
     for key in exchange.channels.busy():
         if (channel := exchange.channels.channel(key)) is not None:
@@ -47,7 +47,7 @@ def _awaits_room(
     """Whether the first unconfirmed message of a channel waits for a full `Queue`."""
     if not is_queue(queue):
         return False
-    theirs = calls_of(queue).exchange or Exchange(queue)
+    theirs = calls_of(queue).state.exchange or Exchange(queue)
     if theirs.channels.accepted(source, channel.birth, key) != channel.confirmed:
         return False
     _, deferred, handler = decode_value(next(exchange.channels.pending(key)).payload)

@@ -40,7 +40,7 @@ def show_part(key: str, prefix: str = "") -> str:
 
 def digest_deferred(machine: Replicated) -> dict[str, bytes]:
     """Return digests of an object's pending messages and timers, if it has any."""
-    if (exchange := calls_of(machine).exchange) is None:
+    if (exchange := calls_of(machine).state.exchange) is None:
         return {}
     channels = exchange.channels
     found = {
@@ -56,7 +56,7 @@ def run_trial(machine: Replicated, call: Call, context: ApplyContext) -> bytes |
     """Run a command and undo it, as a transaction does. Return its result, or None if a transaction
     would be aborted regardless of that.
     """
-    transactions = calls_of(machine).begin_exchange().transactions
+    transactions = calls_of(machine).replica.begin_exchange().transactions
     (answer,) = transactions._try((CallCodec().encode(call),), context)
     failure = failure_in(answer)
     return None if failure and failure.class_name == "TransactionAbortedError" else answer
@@ -90,7 +90,7 @@ class Post:
 
     def _take_message(self, now: float) -> Due | None:
         for source, machine in enumerate(self._machines):
-            if (exchange := calls_of(machine).exchange) is None:
+            if (exchange := calls_of(machine).state.exchange) is None:
                 continue
             channels = exchange.channels
             while (key := next(channels.busy(), None)) and (channel := channels.channel(key)):
@@ -114,7 +114,7 @@ class Post:
             firsts = [
                 (first[1].due, target, first[0], exchange.timers)
                 for target, machine in enumerate(self._machines)
-                if (exchange := calls_of(machine).exchange) is not None
+                if (exchange := calls_of(machine).state.exchange) is not None
                 and (first := next(exchange.timers.earliest(), None)) is not None
             ]
             if not firsts or min(firsts)[0] > until:
@@ -129,5 +129,5 @@ class Post:
     def _fail(
         self, source: int, handler: bytes | None, failure: MessageFailure, now: float
     ) -> None:
-        exchange = calls_of(self._machines[source]).begin_exchange()
+        exchange = calls_of(self._machines[source]).replica.begin_exchange()
         exchange.handle_failure("a message", handler, failure, ApplyContext(1, 0, 1, 1, now))

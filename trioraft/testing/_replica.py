@@ -294,7 +294,7 @@ class Replica:
         if self._restore_every and index % self._restore_every == 0:
             self._restore(target, number, watch)
         machine, trial = self._machines[target], None
-        if (exchange := calls_of(machine).exchange) is not None:
+        if (exchange := calls_of(machine).state.exchange) is not None:
             exchange._failure = due.failure
         pending = digest_deferred(machine)
         can_undo = type(machine).store_state is StateMachine.store_state

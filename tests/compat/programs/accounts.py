@@ -18,6 +18,11 @@ from waiting_node import describe
 import trioraft as tr
 
 
+def state_of(machine: Any) -> Any:
+    """Return the library's replicated state, which up to 2c3eebc6 was not a separate object."""
+    return getattr(machine._trioraft, "state", machine._trioraft)
+
+
 class Account(tr.Replicated):
     def __init__(self) -> None:
         self.balance = 0
@@ -58,8 +63,8 @@ class Program:
         """Lock the first account, by a transaction that the second holds up until `unlock`."""
         await self._hold(600.0)
         self.nursery.start_soon(self.both)
-        calls = self.first._trioraft
-        while calls.exchange is None or calls.exchange.transactions.lock is None:
+        state = state_of(self.first)
+        while state.exchange is None or state.exchange.transactions.lock is None:
             await self.first.wait_change(self.host.get_group(1).status().applied_index)
 
     async def unlock(self) -> None:

@@ -74,8 +74,8 @@ class Program(payments.Program):
         async with trio.open_nursery() as nursery:
             steps = tr.step(first.add, 100), tr.step(second.add, 100)
             nursery.start_soon(self.host.atomically, *steps)
-            calls = second._trioraft
-            await until(lambda: calls.exchange and calls.exchange.transactions.lock)
+            state = accounts.state_of(second)
+            await until(lambda: state.exchange and state.exchange.transactions.lock)
             await self._hold(3600.0, second)
             await self._hold(0.0, first)
 
@@ -84,7 +84,7 @@ class Program(payments.Program):
         second = self.objects[PARTICIPANT]
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._add_together, PARTICIPANT)
-            await until(lambda: len(second._trioraft.exchange.line) == CALLS)
+            await until(lambda: len(accounts.state_of(second).exchange.line) == CALLS)
             await self._hold(0.0, second)
         return self.totals[PARTICIPANT]
 

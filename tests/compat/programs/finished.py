@@ -27,6 +27,11 @@ from trioraft.replicated import open_answer
 from trioraft.wire import decode_value, encode_value
 
 
+def state_of(machine: Any) -> Any:
+    """Return the library's replicated state, which up to 2c3eebc6 was not a separate object."""
+    return getattr(machine._trioraft, "state", machine._trioraft)
+
+
 @dataclasses.dataclass
 class User:
     name: str
@@ -84,7 +89,7 @@ class Sender(tr.Replicated):
 
 def at_level_4() -> list[str]:
     sender, found = Sender(), []
-    sender._trioraft.level = 4
+    state_of(sender).level = 4
     for name in ("give", "give_unannotated", "later", "send"):
         for number in range(len(CHOICES)):
             context = tr.ApplyContext(1, len(found) + 1, 1, 1, 0.0)
@@ -124,7 +129,7 @@ class Bank(tr.Replicated):
 
 def write_roots(level: str) -> dict[str, Any]:
     bank = Bank()
-    bank._trioraft.level = int(level)
+    state_of(bank).level = int(level)
     result = bank.apply(Call("open", 1, {}), tr.ApplyContext(1, 1, 1, 1, 0.0))
     return {
         "digest": bank.digest()()["accounts"].hex(),

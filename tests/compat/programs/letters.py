@@ -15,6 +15,7 @@ import warnings
 from typing import Any
 
 import trio
+from accounts import state_of
 from orders import retry
 from waiting_node import describe
 
@@ -78,7 +79,7 @@ GROUPS = {
 
 
 def summarize(group: Any) -> dict[str, Any]:
-    exchange = group.machine._trioraft.exchange
+    exchange = state_of(group.machine).exchange
     return describe(group) | {
         "level": group.status().feature_level,
         "worked": getattr(group.machine, "worked", None),

@@ -28,7 +28,7 @@ class Zoned(Driven):
 
     def __init__(self, labels: str | Mapping[int, str], room: int = 100) -> None:
         super().__init__()
-        calls_of(self.directory).version = ZONES_VERSION
+        calls_of(self.directory).state.version = ZONES_VERSION
         self.labels = dict(enumerate(labels.split(), 1)) if isinstance(labels, str) else {**labels}
         for node_id, label in self.labels.items():
             self.register(node_id, room=room)

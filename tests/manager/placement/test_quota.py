@@ -41,7 +41,7 @@ def with_quotas(quotas):
 
 def limits(cluster, group):
     """Return the quota in each running replica's own state."""
-    return {node.group(group.id).machine._trioraft.quota for node in cluster.running()}
+    return {node.group(group.id).machine._trioraft.state.quota for node in cluster.running()}
 
 
 async def test_a_new_group_has_its_quota_when_it_is_returned(virtual_time):

@@ -86,7 +86,7 @@ def test_the_voter_count_is_in_the_state_only_once_it_is_set() -> None:
     zoned.do("set_replicas", name="directory", replicas=5)
     copy.restore(iter(zoned.directory.snapshot()))
     assert copy.voter_count == 5
-    assert not copy._trioraft.unknown
+    assert not copy._trioraft.replica.unknown
 
 
 def test_a_group_named_directory_takes_precedence() -> None:

@@ -211,7 +211,7 @@ class Replicas:
     def finish(self) -> None:
         """Restore the twin, do a courier's and an operator's work, and compare the replicas."""
         self._twin = restored(self.machine)
-        if (exchange := self.machine._trioraft.exchange) is not None:
+        if (exchange := self.machine._trioraft.state.exchange) is not None:
             if (lock := exchange.transactions.locked()) is not None:
                 self.entry("time-out", key=lock.key, reason="late", group=lock.awaited)
             self._end_pending(exchange)
@@ -559,7 +559,7 @@ TARGETS: Final = {
         mutate_last,
     ),
     "exchange-state": Target(
-        _snapshots(TROUBLED, *(each[0] for each in BATCHES if each[0]._trioraft.exchange)),
+        _snapshots(TROUBLED, *(each[0] for each in BATCHES if each[0]._trioraft.state.exchange)),
         restore,
         (WireError, VersionError),
         mutate_last,

@@ -141,7 +141,7 @@ class Errands(Workload):
 
     def _is_awaited(self) -> bool:
         groups = [group for name in self.names for _, group in self._nodes.replicas(name)]
-        exchanges = [group.machine._trioraft.exchange for group in groups]
+        exchanges = [group.machine._trioraft.state.exchange for group in groups]
         return any(each and each.channels.unconfirmed(f"u:{JOBS}") for each in exchanges)
 
     # --- checks -----------------------------------------------------------------------------------

@@ -166,7 +166,10 @@ class Nodes:
         """Return the dead letters of each account, from the latest state that was seen."""
         for name in self.group_ids:
             for _, group in self.replicas(name):
-                index, exchange = group.status().applied_index, group.machine._trioraft.exchange
+                index, exchange = (
+                    group.status().applied_index,
+                    group.machine._trioraft.state.exchange,
+                )
                 if exchange is not None and index > self._letters.get(name, (0,))[0]:
                     self._letters[name] = index, [each for _, each in exchange.letters.oldest()]
         return {name: letters for name, (_, letters) in self._letters.items()}
@@ -182,5 +185,5 @@ class Nodes:
 
 
 def is_locked(group: trioraft.RaftGroup) -> bool:
-    exchange = group.machine._trioraft.exchange
+    exchange = group.machine._trioraft.state.exchange
     return exchange is not None and exchange.transactions.locked() is not None

@@ -166,7 +166,7 @@ class Scenario:
             for node_id, group in self._nodes.replicas(name):
                 if is_locked(group):
                     pending.append(f"the lock of {name} on node {node_id}")
-                exchange = group.machine._trioraft.exchange
+                exchange = group.machine._trioraft.state.exchange
                 if exchange is not None and exchange.transactions.unavailable:
                     pending.append(f"an unavailable participant of {name} on node {node_id}")
         for node_id, host in self._nodes.hosts.items():

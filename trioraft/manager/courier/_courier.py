@@ -117,7 +117,7 @@ class Courier:
 
     async def _tick(self) -> None:
         """Add entries until the line has the indexes that it needs, in ever larger batches."""
-        name = "number" if calls_of(self._replica.machine).may_number else "tick"
+        name = "number" if calls_of(self._replica.machine).replica.may_number else "tick"
         count, tick = 1, self._replica.encode(name)
         while await self._replica.inspect(lambda exchange: exchange.needs_tick):
             await self._replica.propose_all([tick] * count)
@@ -146,7 +146,7 @@ class Courier:
 
     async def _abort(self, lock: Lock, deadline: float) -> None:
         """Abort a transaction at the deadline, unless it ends before."""
-        may_mark = calls_of(self._replica.machine).level >= LETTERS_LEVEL
+        may_mark = calls_of(self._replica.machine).state.level >= LETTERS_LEVEL
         with trio.move_on_at(deadline):
             while may_mark and self._lock == (lock.key, lock.first):
                 may_mark = not await self._is_in_line(lock)

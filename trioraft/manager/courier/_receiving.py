@@ -114,7 +114,7 @@ def _return_address(
     replica: Replica, address: ReturnAddress, call: bytes, failure: MessageFailure | None
 ) -> bytes:
     """Return the handler for a message that has none. It has the call unless the group adds it."""
-    if failure is None and calls_of(replica.machine).level >= LETTERS_LEVEL:
+    if failure is None and calls_of(replica.machine).state.level >= LETTERS_LEVEL:
         return address.encode()
     return address._replace(call=call, has_started=failure is None).encode()
 

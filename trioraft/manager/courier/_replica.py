@@ -55,7 +55,7 @@ class Replica:
         machine, applier = self.machine, self.driver.applier
 
         def read_exchange() -> T:
-            return read(calls_of(machine).exchange or Exchange(machine))
+            return read(calls_of(machine).state.exchange or Exchange(machine))
 
         if applier.queries.may_answer(0):
             return read_exchange()

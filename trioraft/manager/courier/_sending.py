@@ -167,7 +167,7 @@ class Sender:
             raise BusyError(f"the lookup of group {channel.target!r} is outdated")
         place = [self._replica.id, cursor.birth, cursor.key, [*cursor.position]]
         rows = [[each.number, each.mark, each.payload] for each in batch]
-        level = calls_of(self._replica.machine).level
+        level = calls_of(self._replica.machine).state.level
         answer: dict[str, Any] | None = None
         try:
             with trio.move_on_after(_CALL_TIMEOUT):

@@ -647,7 +647,7 @@ class Directory(Replicated, is_base=True):
         with it the directory's level. With an older release, it never gets that far.
         """
         row = self.groups.get(group_id)
-        return calls_of(self).level if row is not None and node_id in row["unbegun"] else 0
+        return calls_of(self).state.level if row is not None and node_id in row["unbegun"] else 0
 
     def describe(self, group_id: GroupId) -> PlacedGroup:
         """Describe an existing group."""

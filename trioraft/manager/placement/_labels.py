@@ -33,7 +33,7 @@ class Labels:
     async def publish(self, directory: Directory, *, is_leader: bool) -> bool:
         """Upgrade the directory and record the labels, where due. Return whether to check again."""
         if directory.version_in_use < ZONES_VERSION:
-            if not is_leader or calls_of(directory).level < ZONES_LEVEL:
+            if not is_leader or calls_of(directory).state.level < ZONES_LEVEL:
                 return False  # the entry that changes this wakes the caller
             try:
                 await upgrade_to(directory, ZONES_VERSION, force=False)

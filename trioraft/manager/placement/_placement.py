@@ -86,7 +86,7 @@ class Placement:
     async def _propose(
         self, directory: Directory, name: str, class_name: str, replicas: int
     ) -> GroupId:
-        live, level = self._local.live(), calls_of(directory).level
+        live, level = self._local.live(), calls_of(directory).state.level
         if level < SIZES_LEVEL:
             return await directory.create(name, class_name, replicas, sorted(live))
         # A node that has returned with an older release cannot read the directory, so it is absent.
@@ -137,7 +137,7 @@ class Placement:
         _check_request(name, "", replicas)
         directory, group = await self._local.wait()
         await driver_of(group).retries.catch_up()
-        if (level := calls_of(directory).level) >= SIZES_LEVEL:
+        if (level := calls_of(directory).state.level) >= SIZES_LEVEL:
             return await directory.set_replicas(name, replicas)
         is_directory = name == DIRECTORY_NAME and name not in directory.names
         if is_directory or replicas < directory.find(name).replicas:

@@ -90,7 +90,7 @@ class StoredDirectory:
                 state.nodes[node_id]["load"] += 1
         state.leaders.clear()
         state.is_balancing = False
-        calls_of(state).level = self._sessions.level
+        calls_of(state).state.level = self._sessions.level
         encoder = SnapshotEncoder(key, at, Configuration(()), compression="zlib")
         for record in (*self._sessions.records(), *state.snapshot()):
             encoder.add(record)

@@ -53,11 +53,11 @@ def _replay(snapshot: bytes, entries: Iterable[Entry]) -> tuple[Directory, Sessi
     records = SnapshotDecoder(len(snapshot)).feed(snapshot)
     if (first := next(records, None)) is not None:
         sessions = sessions.restored(chain([first], records))
-        calls_of(directory).level = sessions.level
+        calls_of(directory).state.level = sessions.level
         directory.restore(records)
 
     def run(entry: Entry, payload: bytes) -> tuple[bytes, None]:
-        calls_of(directory).level = sessions.level
+        calls_of(directory).state.level = sessions.level
         context = ApplyContext(DIRECTORY, entry.index, entry.term, 0, entry.time)
         return directory.apply(CallCodec().decode(payload), context), None
 

@@ -24,7 +24,7 @@ def describe_object(parts: NodeParts, group_id: GroupId) -> dict[str, Any]:
     machine = object_of(group)
     if group.leader is None:  # the client sends no call until there is one
         driver_of(group).requests.seek_leader()
-    addresses, exchange = parts.book.addresses(), calls_of(machine).exchange
+    addresses, exchange = parts.book.addresses(), calls_of(machine).state.exchange
     lock = exchange and exchange.transactions.locked()
     stores = {parts.identity.store_id, *map(parts.book.store_of, addresses)}
     return {
@@ -33,8 +33,8 @@ def describe_object(parts: NodeParts, group_id: GroupId) -> dict[str, Any]:
         "incarnation": group.key.incarnation,
         "class": type(machine).__name__,
         "version": machine.version_in_use,
-        "feature_level": calls_of(machine).level,
-        "is_strict": calls_of(machine).is_strict,
+        "feature_level": calls_of(machine).state.level,
+        "is_strict": calls_of(machine).state.is_strict,
         "leader": group.leader,
         "trouble": None if group.leader is not None else group.explain(),
         "members": {node_id: addresses.get(node_id, "") for node_id in driver_of(group).members()},
@@ -65,7 +65,10 @@ async def code_versions(parts: NodeParts, group_id: GroupId) -> dict[str, Any] |
     members = await driver_of(group).code_versions()
     found: dict[str, Any] = {"in_use": group.machine.version_in_use, "members": members}
     if own := fields_in_code(type(group.machine)):
-        found |= {"fields": own, "lacks_fields": not covers(calls_of(group.machine).fields, own)}
+        found |= {
+            "fields": own,
+            "lacks_fields": not covers(calls_of(group.machine).state.fields, own),
+        }
     return found | {"lacks_strictness": True} if calls_of(group.machine).lacks_strictness else found
 
 

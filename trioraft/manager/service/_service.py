@@ -254,7 +254,7 @@ class NodeService:
             reply.fail(error)
             return
         calls = calls_of(object_of(group))
-        if calls.lacks_strictness and calls.is_new and request.kind is RequestKind.SESSION:
+        if calls.lacks_strictness and calls.replica.is_new and request.kind is RequestKind.SESSION:
             driver_of(group).start_soon(self._ask_when_strict, caller, request, reply, walk)
         else:
             driver_of(group).submit(request.kind, payload, reply)

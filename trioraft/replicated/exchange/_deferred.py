@@ -34,7 +34,7 @@ from .._results import is_refusal, is_unknown, open_answer
 from ..values import FINISHED_LEVEL, Origin, is_typed, without_defaults
 
 if TYPE_CHECKING:
-    from .._calls import Calls
+    from .._calls import ReplicatedState
     from .._replicated import Replicated
 
 KIB: Final = 1024
@@ -85,7 +85,9 @@ def failure_in(answer: bytes) -> MessageFailure | None:
     return None
 
 
-def defer(method: Any, args: tuple[Any, ...], kwargs: dict[str, Any], sender: Calls) -> bytes:
+def defer(
+    method: Any, args: tuple[Any, ...], kwargs: dict[str, Any], sender: ReplicatedState
+) -> bytes:
     """Encode a call of a command as ``[name, positional arguments, keyword arguments]``.
 
     Args:
@@ -169,7 +171,7 @@ def resolve(machine: Replicated, deferred: bytes) -> Call | MessageFailure:
     for a strict group. Check the result with `check_call` before it is proposed.
     """
     name, positional, named = decode_value(deferred)
-    method, version = machine._trioraft_methods.get(name), machine._trioraft.version
+    method, version = machine._trioraft_methods.get(name), machine._trioraft.state.version
     owner = type(machine).__name__
     if not isinstance(method, Command):
         return MessageFailure("VersionError", f"{owner} has no command {repr_of(name)}")

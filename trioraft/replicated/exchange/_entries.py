@@ -35,7 +35,7 @@ def apply_entry(machine: Replicated, call: Call, at: ApplyContext) -> bytes:
         return encode_unknown(str(error))
     if (apply := _ENTRIES.get(call.name.removeprefix(PREFIX))) is None:
         raise VersionError(f"this trioraft does not know the entry {call.name}: upgrade it")
-    exchange = machine._trioraft.begin_exchange()
+    exchange = machine._trioraft.replica.begin_exchange()
 
     def answer(_: object = None) -> bytes:
         if apply is not _begin:
@@ -314,7 +314,7 @@ def answer_query(machine: Replicated, name: str, arguments: dict[str, Any]) -> b
     - ``after`` waits until the lock whose first index is given has ended, and then runs a query.
       A later lock does not matter: its transaction cannot have committed before the query began.
     """
-    exchange = machine._trioraft.exchange
+    exchange = machine._trioraft.state.exchange
     lock = exchange and exchange.transactions.locked()
     match name.removeprefix(PREFIX), arguments:
         case "outcome", {"key": int(key)}:

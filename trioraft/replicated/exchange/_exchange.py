@@ -131,7 +131,7 @@ class Exchange:
 
     def _in_log(self, at: ApplyContext) -> ApplyContext:
         """Replace a call number, or the entry with that index could repeat a channel's birth."""
-        index = self._machine._trioraft.numbers.entry
+        index = self._machine._trioraft.state.numbers.entry
         return at._replace(index=index) if index else at
 
     def set_handler(self, command: str, key: str, number: int, handler: bytes) -> None:
@@ -154,8 +154,8 @@ class Exchange:
         """Return what the running body changes. A trial, a migration or a strict command may be
         undone, so it gets a *draft*, which nothing else can see.
         """
-        calls = self._machine._trioraft
-        if not (self.transactions.is_trial or calls.migrating_from or calls.journal):
+        replica = self._machine._trioraft.replica
+        if not (self.transactions.is_trial or replica.migrating_from or replica.journal):
             return self.channels, self.timers
         self._draft = self._draft or (self.channels.copy(), self.timers.copy())
         return self._draft
@@ -170,8 +170,8 @@ class Exchange:
     def _note(self, commands: dict[str, None], command: str) -> None:
         if self._draft is None:
             commands[command] = None
-        elif (calls := self._machine._trioraft).journal and not calls.migrating_from:
-            calls.journal.on_keep.append(partial(commands.setdefault, command))
+        elif (replica := self._machine._trioraft.replica).journal and not replica.migrating_from:
+            replica.journal.on_keep.append(partial(commands.setdefault, command))
 
     def _check_room(self, what: str, load: float) -> None:
         if load >= 3 and not self.transactions.is_committing:  # a commit must match its trial
@@ -192,7 +192,7 @@ class Exchange:
     @property
     def counts_letters(self) -> bool:
         """Whether dead letters count towards the backlogs, instead of having their own limits."""
-        return self._machine._trioraft.is_strict
+        return self._machine._trioraft.state.is_strict
 
     def _load_of_channels(self, channels: Channels) -> float:
         count, size = channels.backlog, channels.backlog_bytes
@@ -263,7 +263,7 @@ class Exchange:
         """Whether a migration has retired a call's body since it was resolved."""
         machine, body = self._machine, self._body_of(call)
         retired = None if body is None else machine._trioraft_migrations.retired.get(body)
-        return retired is not None and retired <= machine._trioraft.version
+        return retired is not None and retired <= machine._trioraft.state.version
 
     def _body_of(self, call: Call) -> Body | None:
         method = self._machine._trioraft_methods.get(call.name)
@@ -301,7 +301,7 @@ class Exchange:
 
     def begin_numbers(self, at: ApplyContext) -> None:
         """Let the line run without waiting for log indexes, for good."""
-        self._machine._trioraft.numbers.begin(at.index)
+        self._machine._trioraft.state.numbers.begin(at.index)
 
     def advance(self, at: ApplyContext) -> None:
         """Run items from the front of the line, as long as they can.
@@ -311,7 +311,9 @@ class Exchange:
                 and runs the others.
         """
         while self._runs:
-            is_long = self._result_bytes > LONG_BYTES and self._machine._trioraft.may_postpone
+            is_long = (
+                self._result_bytes > LONG_BYTES and self._machine._trioraft.replica.may_postpone
+            )
             if is_long and self.needs_tick:
                 raise Postponed(partial(self._resume, lambda: None, at))
             self._runs -= 1
@@ -319,7 +321,7 @@ class Exchange:
                 return
             joined, (kind, *item) = first
             index, count = max(joined, self.last_index + 1), len(item[0]) if kind == "steps" else 1
-            if (numbers := self._machine._trioraft.numbers).is_used:
+            if (numbers := self._machine._trioraft.state.numbers).is_used:
                 index = numbers.take(count)
             elif index + count - 1 > at.index:
                 return
@@ -378,7 +380,7 @@ class Exchange:
         def finish(answer: bytes) -> None:
             self.count_result(answer)
             if (failure := failure_in(answer)) is not None:
-                has_started = is_refusal(answer) and not machine._trioraft.is_strict
+                has_started = is_refusal(answer) and not machine._trioraft.state.is_strict
                 body = self._body_of(call)
                 fail(failure, has_started and not (body and body.is_built_in))
 
@@ -389,7 +391,7 @@ class Exchange:
     @property
     def has_letters(self) -> bool:
         """Whether the group is at `LETTERS_LEVEL`."""
-        return self._machine._trioraft.level >= LETTERS_LEVEL
+        return self._machine._trioraft.state.level >= LETTERS_LEVEL
 
     def tell(self, target: GroupId, message: list[Any], at: ApplyContext) -> None:
         """Send a message of the library."""

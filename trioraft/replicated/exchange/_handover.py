@@ -47,8 +47,8 @@ class Handover:
     @staticmethod
     def of(calls: Calls) -> Handover:
         """Return the handover of an object, and create it if necessary."""
-        calls.handover = calls.handover or Handover()
-        return calls.handover
+        calls.replica.handover = calls.replica.handover or Handover()
+        return calls.replica.handover
 
     @contextmanager
     def expecting(self, key: int) -> Iterator[None]:

@@ -155,7 +155,7 @@ class Transactions:
         """Like `outcome`, for the caller of a transaction that is no longer undecided. The result
         may differ between replicas.
         """
-        handover = self._machine._trioraft.handover
+        handover = self._machine._trioraft.replica.handover
         return (handover and handover.collect(key)) or self.outcome(key)
 
     def is_undecided(self, key: int) -> bool:
@@ -223,7 +223,7 @@ class Transactions:
         if (reason := self._obstacle(at, coordinator, others)) is not None:
             self._vote_no(at, key, coordinator, [_aborted(reason)])
             return
-        level = self._machine._trioraft.level
+        level = self._machine._trioraft.state.level
         lock = Lock(key, coordinator, steps, turn.index, turn.term, turn.time, level, others)
         run_then(partial(self._try, steps, turn), partial(self._vote, at, lock))
 
@@ -260,7 +260,7 @@ class Transactions:
     def _continue(self, trial: _Trial) -> list[bytes]:
         machine, calls = self._machine, self._machine._trioraft
         while True:
-            if trial.begun and calls.may_postpone and not trial.is_over:
+            if trial.begun and calls.replica.may_postpone and not trial.is_over:
                 raise Postponed(partial(self._continue, trial))
             if (encode := trial.encode) is not None:
                 trial.encode = None
@@ -270,7 +270,7 @@ class Transactions:
             steps = [open_step(machine, step) for step in trial.steps]
             undo, failure = None, None
             try:
-                is_needless = not calls.is_strict and all(
+                is_needless = not calls.state.is_strict and all(
                     one.version == QUERY_STEP for one in steps
                 )
                 undo = None if is_needless else _save(machine)
@@ -292,12 +292,12 @@ class Transactions:
         machine, turn, known = self._machine, trial.turn, len(trial.answers)
         # NB: a built-in type builds new local state for the trial. Keeping that would restart the
         # ages of all leases, so they would never expire under a stream of transactions.
-        calls = machine._trioraft
-        local, calls.local, self._is_trial, replay = calls.local, None, True, calls.replay
+        replica = machine._trioraft.replica
+        local, replica.local, self._is_trial, replay = replica.local, None, True, replica.replay
         try:
             for number, step in enumerate(steps):
                 # A replay is compared by the number of each run, so a repeated one must not count.
-                calls.replay = None if number < trial.begun else replay
+                replica.replay = None if number < trial.begun else replay
                 trial.begun, answer, encode = max(trial.begun, number + 1), None, None
                 try:
                     with postponing(machine, may_interrupt, number < known):
@@ -311,16 +311,16 @@ class Transactions:
                 elif answer is not None:
                     trial.add(answer)
                 else:  # a journal undoes in place, which may change the result
-                    trial.encode = encode if calls.journal is None else None
+                    trial.encode = encode if replica.journal is None else None
                     break
                 if trial.is_over or (may_interrupt and is_long(b"".join(trial.answers[known:]))):
                     break
         finally:
-            self._is_trial, self._trial_error, calls.replay = False, None, replay
+            self._is_trial, self._trial_error, replica.replay = False, None, replay
             self._exchange.end_draft(is_kept=False)
             if undo is not None:
                 undo()
-            calls.local = local
+            replica.local = local
 
     def fail_trial(self, error: RaftError) -> None:
         """Make a running trial fail, even if its body catches this error, which the commit would
@@ -411,7 +411,7 @@ class Transactions:
 
     def _unlock(self, at: ApplyContext, lock: Lock, is_committed: bool) -> None:
         boundary, self.lock, self.boundary = self.boundary, None, None
-        self._machine._trioraft.notify(at.index, UNLOCKED)
+        self._machine._trioraft.replica.notify(at.index, UNLOCKED)
         if is_committed:
             self._commit(at, lock)
         if boundary is not None:
@@ -420,8 +420,8 @@ class Transactions:
             store._trioraft_end_history(boundary[0], boundary[1] and not is_committed)
 
     def _commit(self, at: ApplyContext, lock: Lock) -> None:
-        machine, calls = self._machine, self._machine._trioraft
-        level, calls.level, self._is_committing = calls.level, lock.level, True
+        machine, state = self._machine, self._machine._trioraft.state
+        level, state.level, self._is_committing = state.level, lock.level, True
         try:
             commands = [
                 (call, at._replace(index=index, term=lock.term, time=lock.time))
@@ -432,7 +432,7 @@ class Transactions:
             # One step of the event loop, so that no task sees a part of the transaction.
             on_loop(machine, run, _name_of_step(machine))
         finally:
-            calls.level, self._is_committing = level, False
+            state.level, self._is_committing = level, False
 
     def _run_commands(self, commands: list[tuple[Call, ApplyContext]], skips_results: bool) -> None:
         with postponing(self._machine, skips_results, drops_result=True):  # the trial had them
@@ -444,7 +444,7 @@ class Transactions:
         self, at: ApplyContext, key: int, is_committed: bool, answers: Sequence[Sequence[bytes]]
     ) -> None:
         outcome = encode_value([is_committed, [[*each] for each in answers]])
-        if (handover := self._machine._trioraft.handover) is not None:
+        if (handover := self._machine._trioraft.replica.handover) is not None:
             handover.offer(key, outcome)
         self._exchange.count_result(outcome)
         self.ended += 1
@@ -458,7 +458,7 @@ class Transactions:
             if (old := self.outcomes.get(oldest := self.outcome_keys[self.emptied])) is not None:
                 self.outcomes[oldest] = _EMPTIED[decode_value(old)[0]]
                 self.outcome_bytes -= len(old) - len(self.outcomes[oldest])
-        self._machine._trioraft.notify(at.index, outcome_topic(key))
+        self._machine._trioraft.replica.notify(at.index, outcome_topic(key))
 
 
 def _aborted(reason: str) -> bytes:
@@ -471,7 +471,7 @@ def _name_of_step(machine: Replicated) -> str:
 
 def _uses_loop(machine: Replicated) -> bool:
     """Whether a node runs the object on its event loop, apart from long walks."""
-    return machine._trioraft.may_postpone or machine._trioraft.loop is not None
+    return machine._trioraft.replica.may_postpone or machine._trioraft.replica.loop is not None
 
 
 def _may_interrupt(machine: Replicated, undo: Callable[[], None] | None) -> bool:
@@ -479,20 +479,22 @@ def _may_interrupt(machine: Replicated, undo: Callable[[], None] | None) -> bool
     after an inexact copy the steps could have other results.
     """
     calls = machine._trioraft
-    if calls.journal is not None:  # in a thread already, the whole trial runs there
-        return calls.may_postpone
-    is_exact = undo is None or (machine._trioraft_saves_attributes() and calls.level >= EXACT_LEVEL)
+    if calls.replica.journal is not None:  # in a thread already, the whole trial runs there
+        return calls.replica.may_postpone
+    is_exact = undo is None or (
+        machine._trioraft_saves_attributes() and calls.state.level >= EXACT_LEVEL
+    )
     return is_exact and _uses_loop(machine)
 
 
 def _save(machine: Replicated) -> Callable[[], None]:
     """Prepare a trial, and return a function that undoes it."""
     calls = machine._trioraft
-    if calls.journal is not None:
-        calls.journal.begin()
-        return partial(calls.journal.end, is_kept=False)
+    if calls.replica.journal is not None:
+        calls.replica.journal.begin()
+        return partial(calls.replica.journal.end, is_kept=False)
     if machine._trioraft_saves_attributes():
-        copier = Copier.for_trial() if calls.level >= EXACT_LEVEL else None
+        copier = Copier.for_trial() if calls.state.level >= EXACT_LEVEL else None
         kind, attributes = type(machine), read_attributes(machine)
         frozen = freeze_attributes(attributes, kind.__name__, copier, library_attributes(kind))
         return partial(write_attributes, machine, frozen)

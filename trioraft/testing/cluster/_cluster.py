@@ -206,7 +206,7 @@ class RaftCluster(Generic[T]):
         found = list[tuple[float, str, str, str]]()
         for group_id in self._groups.hosts:
             for group in self._groups.up_to_date(group_id)[:1]:
-                exchange = calls_of(cast(Replicated, group.machine)).exchange
+                exchange = calls_of(cast(Replicated, group.machine)).state.exchange
                 found += () if exchange is None else exchange.failures
         return [f"{what}: {class_name}: {text}" for _, what, class_name, text in sorted(found)]
 

@@ -57,7 +57,7 @@ class Recorder:
             calls = calls_of(machine)
             if not command.name.startswith(PREFIX) or calls not in self._replicas:
                 return apply(machine, command, context)
-            lead = calls.numbers.lead if calls.numbers.is_used else None
+            lead = calls.state.numbers.lead if calls.state.numbers.is_used else None
 
             def run_and_note(code: Callable[[], bytes]) -> bytes:
                 self._in_exchange.add(calls)
@@ -70,7 +70,11 @@ class Recorder:
                 finally:
                     self._in_exchange.remove(calls)
                 self._replicas[calls].note(
-                    command, comparable_entry(command, answer), context, calls.level, lead=lead
+                    command,
+                    comparable_entry(command, answer),
+                    context,
+                    calls.state.level,
+                    lead=lead,
                 )
                 return answer
 
@@ -88,7 +92,7 @@ class Recorder:
         bodies = {body: key for key, body in logged_bodies(type(machine)).items()}
         calls = calls_of(machine)
         history = self._replicas[calls] = self.add_group(group_id)
-        run = calls.run
+        run = calls.replica.run
 
         def run_and_note(
             body: Body,
@@ -96,21 +100,25 @@ class Recorder:
             context: ApplyContext | None,
             is_local: bool = False,
         ) -> Any:
-            local = calls.local
+            local = calls.replica.local
 
             def note(answer: Any) -> Any:
-                if context is None and isinstance(machine, Map) and calls.local is not local:
+                if (
+                    context is None
+                    and isinstance(machine, Map)
+                    and calls.replica.local is not local
+                ):
                     estimates = history.estimates.setdefault(comparable(encoded(answer)), [])
-                    estimates.append((self._now(), calls.local[1]))
+                    estimates.append((self._now(), calls.replica.local[1]))
                 if context is not None and calls not in self._in_exchange:
                     call = Call(*bodies[body], arguments)
                     history.note(
                         call,
                         comparable(encoded(answer)),
                         context,
-                        calls.level,
-                        calls.numbers.entry,
-                        calls.numbers.lead if calls.numbers.is_used else None,
+                        calls.state.level,
+                        calls.state.numbers.entry,
+                        calls.state.numbers.lead if calls.state.numbers.is_used else None,
                     )
                 return answer
 
@@ -121,7 +129,7 @@ class Recorder:
                     postponed.resume = lambda: note(resume())
                 raise
 
-        calls.run = run_and_note  # type: ignore[method-assign]  # only for this object
+        calls.replica.run = run_and_note  # type: ignore[method-assign]  # only for this object
         self._listen(machine)
 
     def _listen(self, machine: Replicated) -> None:

@@ -59,17 +59,17 @@ class Trace:
 def replay_entry(history: History, machine: Replicated, entry: Applied) -> None:
     """Apply an entry to an object without a group, and check its result."""
     calls, call = calls_of(machine), entry.call
-    level, calls.level = calls.level, entry.level
+    level, calls.state.level = calls.state.level, entry.level
     if entry.lead is not None:
-        calls.numbers.begin(entry.index)
-        calls.numbers.lead = entry.lead
+        calls.state.numbers.begin(entry.index)
+        calls.state.numbers.lead = entry.lead
     if call.name.startswith(PREFIX):
         answer = comparable_entry(call, machine.apply(call, entry.context))
     else:
         body = logged_bodies(type(machine))[call.name, call.version]
-        calls.applied_name = call.name
-        answer = comparable(calls.run(body, call.arguments, entry.context))
-    calls.level = level
+        calls.replica.applied_name = call.name
+        answer = comparable(calls.replica.run(body, call.arguments, entry.context))
+    calls.state.level = level
     if answer != entry.answer:
         history.violate(
             "replicas equal",
@@ -88,7 +88,7 @@ def trace_group(history: History, make: Callable[[], Replicated]) -> Trace:
         replay_entry(history, tracer.machine, tracer.entry)
         if tracer.violation is not None:
             history.violate(*tracer.violation)
-    exchange = calls_of(tracer.machine).exchange
+    exchange = calls_of(tracer.machine).state.exchange
     lock = None if exchange is None else exchange.transactions.locked()
     tracer.trace.locked_by = None if lock is None else lock.key
     tracer.trace.unconfirmed = 0 if exchange is None else exchange.channels.backlog
@@ -115,9 +115,9 @@ class _Tracer:
         self.drafted: list[Callable[[], None]] = []
         """Notes about the timers and messages of a trial or a migration, which may be undone."""
         self._bodies = {body: key for key, body in logged_bodies(type(machine)).items()}
-        calls: Any = calls_of(machine)
-        self._run, self._begin = calls.run, calls.begin_exchange
-        calls.run, calls.begin_exchange = self._run_and_note, self._begin_exchange
+        replica: Any = calls_of(machine).replica
+        self._run, self._begin = replica.run, replica.begin_exchange
+        replica.run, replica.begin_exchange = self._run_and_note, self._begin_exchange
 
     def _begin_exchange(self) -> Exchange:
         exchange = self._begin()
@@ -130,7 +130,7 @@ class _Tracer:
         self, body: Body, arguments: dict[str, Any], context: ApplyContext | None, *rest: Any
     ) -> Any:
         answer = self._run(body, arguments, context, *rest)
-        exchange = calls_of(self.machine).exchange
+        exchange = calls_of(self.machine).state.exchange
         if exchange is None or exchange.transactions.is_trial:
             return answer
         call, entry = Call(*self._bodies[body], arguments), self.entry

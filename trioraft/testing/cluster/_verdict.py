@@ -96,7 +96,7 @@ def _check_history(
         PropertyViolation: a check failed. The message lists the calls involved.
     """
     for replica, _ in replicas.values():
-        if (parking := calls_of(replica).parking) is not None:
+        if (parking := calls_of(replica).replica.parking) is not None:
             for warning in parking.overdue.values():
                 history.violate("waiting queries are notified", warning)
     commands = [*history.applied.values(), *trace.waited]
@@ -283,7 +283,7 @@ class _Replay:
         question = encode_value([query.name, query.arguments, time])
         if question not in self._answers:
             if self._history.estimates:
-                calls_of(self.machine).local = None if time is None else (None, time)
+                calls_of(self.machine).replica.local = None if time is None else (None, time)
             try:
                 answer = comparable(self._run_query(query))
             except Exception:  # noqa: BLE001  # an undeclared error, which matches no result
@@ -292,7 +292,7 @@ class _Replay:
         return self._answers[question]
 
     def _run_query(self, query: RecordedCall) -> Any:
-        exchange = calls_of(self.machine).exchange
+        exchange = calls_of(self.machine).state.exchange
         if exchange is not None and query.name in self.machine._trioraft_methods:
             # Ignore a lock: a query may precede a transaction that is not decided yet.
             return self.machine._trioraft_query(query.name, query.arguments)
