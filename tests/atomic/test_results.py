@@ -9,7 +9,7 @@ from tests.manager.cluster import eventually, running_cluster
 from trioraft import step
 from trioraft.client._group import RemoteGroup
 from trioraft.group import driver_of
-from trioraft.replicated import _calls, calls_of
+from trioraft.replicated import _replica, calls_of
 from trioraft.replicated.exchange import _handover, _transactions
 
 from .kit import Account, World, two_nodes
@@ -133,7 +133,7 @@ async def test_results_of_clients_that_left_are_dropped(virtual_time, monkeypatc
 
 
 async def test_an_entry_encodes_few_medium_results_on_the_loop(virtual_time, monkeypatch):
-    encode, on_loop = _calls.encode_result, []
+    encode, on_loop = _replica.encode_result, []
 
     def note(value, *arguments, **options):
         on_loop.append(trio.lowlevel.in_trio_task())
@@ -144,7 +144,7 @@ async def test_an_entry_encodes_few_medium_results_on_the_loop(virtual_time, mon
         own = await world.lock(step(files.take, 0), step(bob.add, 1))
         taken = [world.start(files.take, 40_000) for _ in range(20)]
         await trio.sleep(1)
-        monkeypatch.setattr(_calls, "encode_result", note)
+        monkeypatch.setattr(_replica, "encode_result", note)
         await world.unlock(own, *taken)
         assert taken == [[bytes(40_000)]] * 20
         assert on_loop.count(False) == 18

@@ -16,7 +16,7 @@ from tests.replicated.kit import OneLog
 from trioraft import ConfigError, GroupConfig, command, connect
 from trioraft.objects import Job, Queue
 from trioraft.objects._dispatch import LogClock
-from trioraft.replicated._calls import ObjectReplica
+from trioraft.replicated._replica import ObjectReplica
 from trioraft.testing import raft_cluster
 
 

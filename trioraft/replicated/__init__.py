@@ -72,7 +72,7 @@ from ._binding import (
 )
 from ._body import Body as Body
 from ._by_name import call_by_name as call_by_name
-from ._calls import Calls as Calls, ReplicatedState as ReplicatedState
+from ._calls import Calls as Calls
 from ._checking import (
     check_batched as check_batched,
     check_call as check_call,
@@ -114,6 +114,7 @@ from ._methods import (
     query as query,
 )
 from ._migrations import logged_bodies as logged_bodies, migration as migration
+from ._replica import ReplicatedState as ReplicatedState
 from ._replicated import Replicated as Replicated, commands_of as commands_of
 from ._results import (
     add_reason as add_reason,

@@ -16,11 +16,12 @@ from ..group import (
 )
 from ._body import Body
 from ._caller import ObjectGroup
-from ._calls import Calls, Running
+from ._calls import Calls
 from ._methods import (
     LIBRARY_PREFIX,
 )
 from ._mistakes import stub_class
+from ._replica import Running
 from ._replicated import Replicated, pack_state
 from ._state import (
     GONE,

@@ -14,7 +14,7 @@ from ._waiting import check_topic
 from .exchange import Exchange, MessageFailure, defer
 
 if TYPE_CHECKING:
-    from ._calls import ObjectReplica
+    from ._replica import ObjectReplica
 
 P = ParamSpec("P")
 

@@ -40,7 +40,7 @@ from .values import (
 )
 
 if TYPE_CHECKING:
-    from ._calls import ReplicatedState
+    from ._replica import ReplicatedState
     from ._replicated import Replicated
 
 P = ParamSpec("P")

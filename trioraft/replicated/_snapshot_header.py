@@ -10,7 +10,7 @@ from ..group import Numbering
 from ._fields import FieldTable, check_table
 
 if TYPE_CHECKING:
-    from ._calls import ReplicatedState
+    from ._replica import ReplicatedState
     from ._replicated import Replicated
 
 _MARK: Final = "replicated object"

@@ -34,7 +34,7 @@ from .._results import is_refusal, is_unknown, open_answer
 from ..values import FINISHED_LEVEL, Origin, is_typed, without_defaults
 
 if TYPE_CHECKING:
-    from .._calls import ReplicatedState
+    from .._replica import ReplicatedState
     from .._replicated import Replicated
 
 KIB: Final = 1024
