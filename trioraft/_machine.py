@@ -205,10 +205,13 @@ class StateMachine:
     _trioraft_waits_for_queries: ClassVar[bool] = False
     """Whether callers wait as long as a query is running, instead of at most `forward_timeout`."""
 
-    _trioraft_has_levels: ClassVar[bool] = False
-    """Whether library code takes part in applying commands, so that the group needs a feature level
-    (`trioraft._features`). Other groups log only their application's commands.
-    """
+    def _trioraft_hosted(self) -> object:
+        """Return a replicated object's `group.HostedObject`, which this module cannot import.
+
+        Only then does library code take part in applying commands, so that the group needs a
+        feature level (`trioraft._features`). Other groups log only their application's commands.
+        """
+        return None
 
     def _trioraft_set_level(self, level: int) -> None:
         """Use a feature level from the next command on. Called in the same place as `apply` or

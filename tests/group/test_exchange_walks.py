@@ -11,12 +11,12 @@ from tests.clocks import Gate
 from tests.group.test_walks import ROWS, Item, is_on_loop, restart, spying
 from tests.manager.cluster import eventually
 from trioraft import step
-from trioraft.replicated import _body, _calls, _methods, calls_of
+from trioraft.replicated import _body, _methods, _replica, calls_of
 from trioraft.replicated.exchange import _transactions
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
-ENCODING = _calls, "encode_result"
+ENCODING = _replica, "encode_result"
 
 
 class Table(trioraft.Replicated):
@@ -136,14 +136,14 @@ async def test_large_results_that_cannot_be_sent_abort_a_transaction():
 
 
 async def test_one_run_of_a_trial_encodes_few_medium_results(monkeypatch):
-    encode, undo, counts = _calls.encode_result, _transactions.write_attributes, [0]
+    encode, undo, counts = _replica.encode_result, _transactions.write_attributes, [0]
 
     def count(*arguments):
         counts[-1] += 1
         return encode(*arguments)
 
     async with two_nodes(Table) as world:
-        monkeypatch.setattr(_calls, "encode_result", count)
+        monkeypatch.setattr(_replica, "encode_result", count)
         monkeypatch.setattr(
             _transactions, "write_attributes", lambda *a: counts.append(0) or undo(*a)
         )
@@ -174,7 +174,7 @@ async def test_repeated_steps_do_not_count_in_the_comparison_of_a_replay(monkeyp
             await world.client.atomically(step(table.grow), step(table.grow), step(table.fail))
         await table.report(0)
         await trio.sleep(5)
-        monkeypatch.setattr(_calls, "is_large", lambda _: False)
+        monkeypatch.setattr(_replica, "is_large", lambda _: False)
         monkeypatch.setattr(_transactions, "is_long", lambda _: False)
         await restart(world, again := Table())
         assert await again.report(0) == []

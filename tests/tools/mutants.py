@@ -855,7 +855,7 @@ MUTANTS: Final = (
         "built-in-calls-share-an-entry",
         "a reader that follows a map up to a log index misses calls",
         "group/_requests.py",
-        "is_batch(payload) and not self._machine._trioraft.state.is_strict:",
+        "is_batch(payload) and not self._object.state.is_strict:",
         "False:",
     ),
     Mutant(
@@ -883,7 +883,7 @@ MUTANTS: Final = (
         "snapshot-forgets-the-call-number",
         "ids from `context.index` repeat after a restart",
         "replicated/_replicated.py",
-        "self._trioraft.state.numbers = header.numbers",
+        "state.numbers = header.numbers",
         "pass",
     ),
 )

@@ -63,6 +63,7 @@ from ._leadership import LeaderChange as LeaderChange
 from ._local_group import QUIET as QUIET, LocalGroup as LocalGroup
 from ._numbering import Numbering as Numbering
 from ._object import (
+    HostedObject as HostedObject,
     Pending as Pending,
     PendingChannel as PendingChannel,
     PendingCommand as PendingCommand,

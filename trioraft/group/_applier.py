@@ -49,6 +49,7 @@ from ._host import Host
 from ._inbox import Inbox
 from ._numbering import Numbering
 from ._nursery import Nursery
+from ._object import hosted_object
 from ._parking import Parking
 from ._queries import SLOW_SECONDS, QueryRunner
 from ._startup import find_renumbered
@@ -84,7 +85,7 @@ class Applier:
     """Applies entries in order, each exactly once per state machine instance."""
 
     __slots__ = (
-        *("_calls", "_codec", "_done", "_failure", "_has_to_wait", "_host", "_inbox"),
+        *("_object", "_codec", "_done", "_failure", "_has_to_wait", "_host", "_inbox"),
         *("_is_busy", "_key", "_log", "_machine", "_moved_at", "_paces", "_proposals"),
         *(
             "_restore_scope",
@@ -113,8 +114,7 @@ class Applier:
         limit_zone_depth()
         self._key = key
         self._machine, self._codec = machine, codec
-        # What the library keeps for a replicated object.
-        self._calls: Any = getattr(machine, "_trioraft", None)
+        self._object: Final = hosted_object(machine)
         self._proposals, self._log, self._inbox = proposals, log, inbox
         self.runner: Final = EntryRunner(self, key, machine, codec, host)
         self._host, self.threads = host, host.apply_threads
@@ -151,8 +151,8 @@ class Applier:
         self.parking: Parking | None = None
         self.walk: Offload | None = None
         """Set while a non-blocking state machine runs in a worker thread."""
-        if self._calls is not None and not machine.blocking:
-            self._calls.replica.may_postpone = True
+        if self._object is not None and not machine.blocking:
+            self._object.may_postpone = True
         self.applied_index: Index = 0
         self.level = 0
         """The group's feature level as of `applied_index`."""
@@ -174,7 +174,7 @@ class Applier:
         self._replay_to = last
         if snapshot is None:
             self.applied_index = applied
-            if applied and self._machine._trioraft_has_levels:
+            if applied and self._object is not None:
                 # Load the stored level now, because the next entry may be a long time away.
                 self.views.pending += (ViewRequest(int, self.runner.load_level, None),)
         else:
@@ -248,21 +248,21 @@ class Applier:
     @property
     def walkable(self) -> Walkable | None:
         """The state machine's side of long walks, if it is a non-blocking replicated object."""
-        machine: Any = self._machine
-        return None if self._calls is None or machine.blocking else machine._trioraft_walker()
+        return None if self._object is None or self._machine.blocking else self._object.walker()
 
     @property
     def numbers(self) -> Numbering:
         """The call numbers. Those of a plain state machine are its log indexes."""
-        numbers: Numbering = Numbering() if self._calls is None else self._calls.state.numbers
-        return numbers
+        return Numbering() if self._object is None else self._object.state.numbers
 
     @property
     def positions(self) -> Numbering:
         """What `tail` counts in: call numbers if calls may share an entry, or else log indexes."""
-        return (
-            self.numbers if self._calls is not None and self._calls.state.is_strict else Numbering()
-        )
+        return self.numbers if self._is_strict else Numbering()
+
+    @property
+    def _is_strict(self) -> bool:
+        return self._object is not None and self._object.state.is_strict
 
     def begin_walk(self) -> Offload:
         """Run the next batch, and the queries before it, in a worker thread."""
@@ -399,9 +399,8 @@ class Applier:
         if self.runner.commands:  # `_note_pace`, inlined
             self._paces = self._paces[1], (now - begun) / self.runner.commands
             self.runner.commands = 0
-        if (
-            self._calls is not None and self._calls.state.exchange is not None
-        ):  # `_note_change`, inlined
+        # `_note_change`, inlined
+        if self._object is not None and self._object.state.exchange is not None:
             self._host.exchange_changed(self._key.group_id)
 
     def _postpone(self, entry: Entry, postponed: Postponed) -> None:
@@ -410,7 +409,7 @@ class Applier:
         """
         walk = self.begin_walk()
         walk.entry, walk.resume = entry, postponed.resume
-        if postponed.resume is None and self._calls.state.is_strict and (walkable := self.walkable):
+        if postponed.resume is None and self._is_strict and (walkable := self.walkable):
             walk.begin_survey(walkable)  # the command may build a large value
         # The state may be ahead of `applied_index` already.
         self._is_busy, self._moved_at = True, trio.current_time()
@@ -425,7 +424,7 @@ class Applier:
             self.walk = walk if walk.is_lasting else None
 
     def _note_change(self) -> None:
-        if self._calls is not None and self._calls.state.exchange is not None:
+        if self._object is not None and self._object.state.exchange is not None:
             self._host.exchange_changed(self._key.group_id)
 
     def note_slow(self, seconds: float, method: str, argument: Any) -> None:
@@ -630,7 +629,7 @@ class Applier:
 
     def _applied(self, entry: Entry, result: Any, error: Exception | None) -> None:
         index = entry.index
-        if type(result) is dict and self._calls is not None:  # of a batch
+        if type(result) is dict and self._object is not None:  # of a batch
             self.applied_bytes += max(len(entry.payload), len(result) * self.call_bytes)
             if result and index > self._replay_to:
                 self.extra_calls += len(result) - 1

@@ -67,6 +67,7 @@ from ._host import Host
 from ._inbox import Inbox
 from ._leadership import Leadership, OutcomeResolver, RequestTimeouts
 from ._nursery import GroupNursery, Work
+from ._object import hosted_object
 from ._pending import PendingWatch
 from ._problems import Trouble, explain as explain_problem, find_trouble
 from ._replay import ReplayCheck, replays_user_code
@@ -203,9 +204,9 @@ class Driver:
         self._next_poll = NEVER
         self._configuration = core.configuration
         self._replay: ReplayCheck | None = None
-        calls = getattr(machine, "_trioraft", None)  # only a replicated object has it
-        if calls is not None and host.replay is not None and replays_user_code(machine):
-            self._replay = calls.replica.replay = ReplayCheck(host.replay, self, durable)
+        hosted = hosted_object(machine)
+        if hosted is not None and host.replay is not None and replays_user_code(machine):
+            self._replay = hosted.replay = ReplayCheck(host.replay, self, durable)
         log.attach(self)
 
     def _make_requests(self, shared: Shared) -> Requests:

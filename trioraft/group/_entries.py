@@ -25,6 +25,7 @@ from ..sessions import (
 )
 from ..wire import boundary_in, is_of_renumbering, original
 from ._host import Host
+from ._object import HostedObject, hosted_object
 from ._queries import SLOW_SECONDS
 from ._walks import LONG_BYTES, Offload, Postponed, is_large, is_long
 from .snapshots._restoring import defines
@@ -48,7 +49,7 @@ class EntryRunner:
     """Runs the entries of one replica, in the thread of commands."""
 
     __slots__ = (
-        *("_applier", "_calls", "_codec", "_host", "_key", "_machine", "_node_id"),
+        *("_applier", "_object", "_codec", "_host", "_key", "_machine", "_node_id"),
         *("commands", "sessions"),
     )
 
@@ -57,7 +58,7 @@ class EntryRunner:
     ) -> None:
         self._applier, self._key, self._host, self._node_id = applier, key, host, host.node_id
         self._machine, self._codec = machine, codec
-        self._calls: Any = getattr(machine, "_trioraft", None)
+        self._object: Final = hosted_object(machine)
         self.sessions = (
             StoredSessions(machine.declared_errors, machine)
             if defines(machine, "store_state")
@@ -83,8 +84,8 @@ class EntryRunner:
             if is_of_renumbering(entry.payload):
                 return self._apply_renumbering(entry)
             level = self.sessions.level
-            if is_batch(entry.payload) and self._calls is not None and level >= BATCH_LEVEL:
-                return self._apply_calls(entry)
+            if is_batch(entry.payload) and self._object is not None and level >= BATCH_LEVEL:
+                return self._apply_calls(entry, self._object)
             result = self.sessions.apply(
                 entry.index, entry.payload, lambda command: self.run_command(entry, command)
             )
@@ -93,21 +94,21 @@ class EntryRunner:
             return result
         return entry.index, None
 
-    def _apply_calls(self, entry: Entry) -> Result:
+    def _apply_calls(self, entry: Entry, hosted: HostedObject) -> Result:
         """Apply a batch of calls. An entry cannot be sliced, so a thread finishes a slow one."""
-        calls, commands, numbers = self._calls, self.commands, self._applier.numbers
+        commands, numbers = self.commands, hosted.state.numbers
         numbers.begin(entry.index)
         now = perf_counter()
         end = now + SLICE_SECONDS
 
         def run(command: bytes) -> Result:
             nonlocal now
-            if now >= end and calls.replica.may_postpone:
+            if now >= end and hosted.may_postpone:
                 raise Postponed
             numbers.place = self.sessions.batch_place
             result = self.run_command(entry, command)
             before, now = now, perf_counter()
-            if now - before >= SLOW_SECONDS and calls.replica.may_postpone:
+            if now - before >= SLOW_SECONDS and hosted.may_postpone:
                 code = self._machine._trioraft_code("apply", self._codec.decode(command))
                 self.note_blocked(code, now - before)
             return result
@@ -139,17 +140,15 @@ class EntryRunner:
                     *(self._key.group_id, last),
                 )
             self._applier.numbers.end_history(entry.index, boundary)
-        end_history = getattr(self._machine, "_trioraft_end_history", None)
-        if end_history and boundary:
-            self._applier.uses += 1
-            end_history(entry.index, boundary.is_committed)
+            if self._object and self._object.end_history(entry.index, boundary.is_committed):
+                self._applier.uses += 1
         return entry.index, None
 
     def run_command(self, entry: Entry, payload: bytes) -> Result:
         if (
             len(payload) > LONG_BYTES
-            and self._calls
-            and self._calls.replica.may_postpone
+            and self._object is not None
+            and self._object.may_postpone
             and is_long(payload)
         ):
             raise Postponed

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from .._errors import (
     BusyError,
@@ -19,6 +19,7 @@ from ..core import GroupConfig
 from ..sessions import LoopGuard, Session, encode_open
 from ._driver import Driver
 from ._host import pause
+from ._object import HostedObject, hosted_object
 from ._parking import ROUND_SECONDS, Attempt, Parking
 from ._requests import ReadLevel
 
@@ -34,10 +35,12 @@ QUIET: Final = "trioraft_quiet"
 class LocalGroup:
     """Implements `ObjectGroup` for a local replica, as `RemoteGroup` does for a client."""
 
-    __slots__ = ("_driver", "_group", "loop_guard")
+    __slots__ = ("_driver", "_group", "_object", "loop_guard")
 
     def __init__(self, group: RaftGroup, driver: Driver, guard: LoopGuard) -> None:
         self._group, self._driver = group, driver
+        # Any other state machine ignores its `LocalGroup`.
+        self._object = cast(HostedObject, hosted_object(driver.machine))
         self.loop_guard: Final = guard
 
     @property
@@ -51,7 +54,7 @@ class LocalGroup:
     @property
     def is_locked(self) -> bool:
         """Whether a transaction has locked this replica's object."""
-        return self._machine._trioraft_lock()[0] is not None
+        return self._object.lock()[0] is not None
 
     async def locate(self, *, is_fresh: bool) -> None:
         """Do nothing: a replica knows its own group."""
@@ -87,12 +90,8 @@ class LocalGroup:
         """Return the replica's parked queries, and start recording notifications for them."""
         applier = self._driver.applier
         if applier.parking is None:
-            applier.parking = self._machine._trioraft.replica.parking = Parking()
+            applier.parking = self._object.parking = Parking()
         return applier.parking
-
-    @property
-    def _machine(self) -> Any:
-        return self._group.machine
 
     async def wait(self, question: list[Any], level: ReadLevel) -> bytes | None:
         """See `ObjectGroup.wait`."""
@@ -121,7 +120,7 @@ class LocalGroup:
             is_marked = quiet is not None and QUIET in arguments
             asked = [name, {**arguments, QUIET: quiet}] if is_marked else question
             read = await self._group.read(asked, level="stale")
-            condition = self._machine._trioraft_condition(read.value)
+            condition = self._object.condition_of(read.value)
             if condition is not None:
                 driver.request_commit()  # for entries that arrived while nothing was parked
             return Attempt(read.value, read.applied_index, condition)
@@ -140,8 +139,8 @@ class LocalGroup:
             raise NotLeaderError(None, f"{text}: wait on a member, or through a client")
         if attempt is None or not attempt.is_overdue or QUIET in arguments:
             return attempt
-        if not self._machine._trioraft_met_lock(attempt.answer):
-            self._report_overdue(self._machine._trioraft_code("query", question))
+        if not self._object.met_lock(attempt.answer):
+            self._report_overdue(driver.machine._trioraft_code("query", question))
         return attempt
 
     def _report_overdue(self, method: str) -> None:
@@ -182,7 +181,7 @@ class LocalGroup:
 
     def _own_batch_bytes(self) -> int:
         """Like `Requests.batch_bytes`, but a leader does not collect calls that it would split."""
-        is_split_here = self._driver.is_leader and not self._machine._trioraft.state.is_strict
+        is_split_here = self._driver.is_leader and not self._object.state.is_strict
         return 0 if is_split_here else self._driver.requests.batch_bytes()
 
     async def code_versions(self) -> dict[NodeId, int | None]:

@@ -1,11 +1,83 @@
-"""The boundary between a group and the replicated object that is its state machine."""
+"""The boundary between a group and the replicated object that is its state machine.
+
+A group uses every state machine through `StateMachine`. All else that it may use is declared here:
+`HostedObject` for a replicated object, and the three hooks of a `Database`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple, Protocol, runtime_checkable
+import math
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, NamedTuple, Protocol, cast, runtime_checkable
 
+from .._machine import StateMachine
 from .._types import GroupId, Index
+from ..sessions import Batch
+from ._numbering import Numbering
+from ._parking import Condition, Parking
+from ._replay import ReplayCheck
+from ._walks import Walkable
+
+
+class ObjectState(Protocol):
+    """The replicated state that a group reads. A restore replaces the values, so keep none."""
+
+    @property
+    def is_strict(self) -> bool: ...
+
+    @property
+    def numbers(self) -> Numbering: ...
+
+    @property
+    def exchange(self) -> object | None:
+        """None until the object uses timers, messages or transactions."""
+
+
+class HostedObject(Protocol):
+    """A replica of an object, as its group sees it. `replicated._replica` implements it."""
+
+    may_postpone: bool
+    """Whether commands and queries run on the event loop, and may raise `Postponed`."""
+    parking: Parking | None
+    """Receives the notifications of commands."""
+    replay: ReplayCheck | None
+    """Receives the outcome of each method body."""
+
+    @property
+    def state(self) -> ObjectState: ...
+
+    @property
+    def may_batch(self) -> bool:
+        """Whether concurrent calls may share a request. Applying must not depend on it."""
+
+    @property
+    def has_settings(self) -> bool:
+        """Whether the initial state of a built-in type has constructor arguments."""
+
+    def walker(self) -> Walkable:
+        """Return the object's side of long walks."""
+
+    def end_history(self, index: Index, is_committed: bool) -> bool:
+        """Apply the boundary of a restore or a forced recovery, at `index`. Return whether the
+        state may have changed.
+        """
+
+    def pending(self, keys: Collection[str]) -> Pending | None:
+        """Summarize the exchange, between two commands. Prefer the channels with these keys."""
+
+    def lock(self, index: float = math.inf) -> tuple[PendingLock | None, Index]:
+        """Return the lock, unless it began after `index`, and `Exchange.applying`. Thread-safe."""
+
+    def condition_of(self, answer: bytes | Batch) -> Condition | None:
+        """Return what a query with this outcome waits for, or None if it has a result."""
+
+    def met_lock(self, answer: bytes) -> bool:
+        """Whether a query with this outcome did not run, because the object was locked."""
+
+
+def hosted_object(machine: StateMachine) -> HostedObject | None:
+    """Return the group's interface to a replicated object, or None for another state machine."""
+    return cast("HostedObject | None", machine._trioraft_hosted())
 
 
 class PendingChannel(NamedTuple):

@@ -13,11 +13,11 @@ import re
 from collections.abc import Collection, Hashable, Iterator, Mapping
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+from typing import TYPE_CHECKING, Any, Final
 
 from .._types import GroupId, Millis
 from ._host import DeliveryError
-from ._object import Pending, PendingChannel, PendingLock
+from ._object import HostedObject, Pending, PendingChannel, PendingLock, hosted_object
 
 if TYPE_CHECKING:
     from ._driver import Driver
@@ -43,13 +43,6 @@ _FULL: Final = {
 """The problem and the next step for each full backlog."""
 
 
-class Summarizable(Protocol):
-    """A state machine for which `StateMachine._trioraft_has_exchange` has returned true."""
-
-    def _trioraft_pending(self, keys: Collection[str]) -> Pending | None:
-        """Return a summary that prefers the channels with these keys. Called between commands."""
-
-
 def transaction_id(key: int) -> str:
     """Format a transaction's key. It is a string because JSON readers round large numbers."""
     return f"{key:016x}"
@@ -57,10 +50,11 @@ def transaction_id(key: int) -> str:
 
 def pending_of(driver: Driver) -> PendingWatch | None:
     """Return a replica's up-to-date watch, or None if its state machine has no exchange."""
-    if not driver.machine._trioraft_has_exchange() or driver.leadership.has_stopped:
+    hosted = hosted_object(driver.machine)
+    if hosted is None or hosted.state.exchange is None or driver.leadership.has_stopped:
         return None
     if driver.pending is None:
-        driver.pending = PendingWatch(driver)
+        driver.pending = PendingWatch(driver, hosted)
     driver.pending.refresh()
     return driver.pending
 
@@ -70,11 +64,11 @@ class PendingWatch:
 
     __slots__ = (
         *("_basis", "_driver", "_errors", "_is_requested", "_read_at", "_seen", "_taken"),
-        "summary",
+        *("_object", "summary"),
     )
 
-    def __init__(self, driver: Driver) -> None:
-        self._driver = driver
+    def __init__(self, driver: Driver, hosted: HostedObject) -> None:
+        self._driver, self._object = driver, hosted
         self.summary = Pending(0, None, 0, (), None, 0, {}, 0, ())
         self._errors: Mapping[str, DeliveryError] = {}
         self._basis: object = None
@@ -102,11 +96,11 @@ class PendingWatch:
         elif basis == self._basis:
             self._read_at = now
         else:
-            self._adopt(cast(Summarizable, driver.machine)._trioraft_pending(keys), now, basis)
+            self._adopt(self._object.pending(keys), now, basis)
 
     def _take(self, keys: Collection[str], now: Millis) -> None:
         """Runs in the thread of commands."""
-        self._taken = cast(Summarizable, self._driver.machine)._trioraft_pending(keys), now
+        self._taken = self._object.pending(keys), now
 
     def _adopt(self, summary: Pending | None, read_at: Millis, basis: object) -> None:
         if summary is not None:

@@ -66,6 +66,7 @@ from ._context import Shared
 from ._host import pause
 from ._leadership import Leadership, RequestTimeouts
 from ._levels import Levels
+from ._object import hosted_object
 from ._pending import transaction_id
 from ._walk_slots import in_thread
 from ._walks import LONG_BYTES, Postponed, is_large, is_long
@@ -107,17 +108,16 @@ class Requests:
         self._key, self._core, self._applier = shared.key, shared.core, shared.applier
         self._host, self._inbox, self._tasks = shared.host, shared.inbox, shared.tasks
         self._leadership, self._timeouts = leadership, patience
-        self._machine: Final[Any] = shared.machine
+        self._machine, self._object = shared.machine, hosted_object(shared.machine)
         self._has_leases: Final = shared.config.lease_reads
-        self.levels: Final = Levels(shared) if shared.machine._trioraft_has_levels else None
+        self.levels: Final = None if self._object is None else Levels(shared)
         self._reads = 0  # in `_ask_read`
         self._batchers: dict[RequestKind, Batcher] | None = None  # lazy, to keep idle groups small
 
     def batch_bytes(self) -> int:
         """Return the size limit of the batches that this node takes, or 0 if it takes none."""
-        machine = self._machine
         # Slow commands would wait for each other. In one entry, they would also look like a stall.
-        if self.levels is None or machine.blocking or not machine._trioraft.replica.may_batch:
+        if self._object is None or self._machine.blocking or not self._object.may_batch:
             return 0
         return min(BATCH_BYTES_MAX, self._core.config.entry_bytes_max)
 
@@ -263,11 +263,7 @@ class Requests:
                 payload = levels.fit(payload)
             else:
                 check_entry(payload)
-            if (
-                levels is not None
-                and is_batch(payload)
-                and not self._machine._trioraft.state.is_strict
-            ):
+            if self._object is not None and is_batch(payload) and not self._object.state.is_strict:
                 for entry, part in self._split(payload, token):
                     self._propose(kind, entry, part)
                 return
@@ -398,10 +394,12 @@ class Requests:
         Raises:
             BusyError: `forward_timeout` has passed since `begun`.
         """
-        applier, machine, awaited = self._applier, self._machine, None
+        applier, hosted, awaited = self._applier, self._object, None
+        if hosted is None:
+            return index
         with trio.move_on_at(begun + self._host.forward_timeout):
             while True:
-                lock, applying = machine._trioraft_lock(index)
+                lock, applying = hosted.lock(index)
                 if lock is None or (awaited is not None and lock.key != awaited.key):
                     break
                 awaited = lock

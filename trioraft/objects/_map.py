@@ -752,7 +752,7 @@ class Map(WithQuota, Generic[V]):
         """
         page, scanned = read_page(self, max(version, trioraft_quiet or 0), prefix)
         # Nothing can expire in a locked map, and each attempt would take a place in its line.
-        is_locked = self._trioraft_lock()[0] is not None
+        is_locked = self._trioraft.replica.lock()[0] is not None
         expires = next_expiry(self) if self._time >= expired_at and not is_locked else math.inf
         if now is not None and expires < math.inf and self._trioraft.state.level >= TTL_LEVEL:
             now = estimate(self)

@@ -5,9 +5,10 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, overload
 
@@ -15,14 +16,24 @@ from .. import _features
 from .._errors import VersionError
 from .._machine import ApplyContext
 from .._types import Index
-from ..group import Numbering, Postponed, is_large
-from ..sessions import BATCH_LEVEL
+from ..group import (
+    Condition,
+    Numbering,
+    Parking,
+    Pending,
+    PendingLock,
+    Postponed,
+    ReplayCheck,
+    is_large,
+)
+from ..sessions import BATCH_LEVEL, Batch
 from ._batches import hides_index, is_built_in
 from ._body import Body
 from ._checking import check_exchange
 from ._fields import FieldTable
 from ._results import (
     Outcome,
+    condition_of,
     copy_or_encode,
     describe_failure,
     encode_error,
@@ -31,16 +42,16 @@ from ._results import (
     encode_unknown,
     encode_waiting,
     is_result,
+    lock_in,
 )
 from ._waiting import NotYet
-from .exchange import Exchange, Handover
+from ._walks import Loop, Walker
+from .exchange import Exchange, Handover, summarize
 from .values import TYPED_LEVEL, UNCHANGING, MismatchError, limits_at
 
 if TYPE_CHECKING:
-    from ..group import Parking, ReplayCheck
     from ._journal import Journal
     from ._replicated import Replicated
-    from ._walks import Loop
 
 
 class Running(NamedTuple):
@@ -122,15 +133,6 @@ class ObjectReplica:
     def is_new(self) -> bool:
         """Whether no command has run in the group, as far as this replica knows."""
         return not (self.applied_name or self.has_history)
-
-    @property
-    def may_batch(self) -> bool:
-        """Whether concurrent calls may share a request. Applying never asks."""
-        if self.state.level < BATCH_LEVEL:
-            return False
-        # A new group of a strict class is about to become strict.
-        is_strict = self.state.is_strict or (self._machine._trioraft_is_strict and self.is_new)
-        return is_strict or is_built_in(type(self._machine))
 
     @property
     def may_number(self) -> bool:
@@ -285,3 +287,48 @@ class ObjectReplica:
         # NB: with `blocking = True`, bodies run in worker threads while the event loop makes calls.
         running = self._running
         return running if running is not None and running.thread == threading.get_ident() else None
+
+    # --- `HostedObject` ---------------------------------------------------------------------------
+
+    @property
+    def may_batch(self) -> bool:
+        if self.state.level < BATCH_LEVEL:
+            return False
+        # A new group of a strict class is about to become strict.
+        is_strict = self.state.is_strict or (self._machine._trioraft_is_strict and self.is_new)
+        return is_strict or is_built_in(type(self._machine))
+
+    def pending(self, keys: Collection[str]) -> Pending | None:
+        exchange = self.state.exchange
+        return None if exchange is None else summarize(exchange, keys)
+
+    def lock(self, index: float = math.inf) -> tuple[PendingLock | None, Index]:
+        if (exchange := self.state.exchange) is None:
+            return None, 0
+        # NB: in this order. A lock ends before its commit runs.
+        lock, applying = exchange.transactions.locked(), exchange.applying
+        # A call number does not tell when the lock began, so that may have been before `index`.
+        if lock is None or (lock.first > index and not self.state.numbers.is_used):
+            return None, applying
+        return PendingLock(lock.key, lock.coordinator, lock.awaited, lock.time), applying
+
+    def condition_of(self, answer: bytes | Batch) -> Condition | None:
+        return None if isinstance(answer, dict) else condition_of(answer)  # a batch never waits
+
+    def met_lock(self, answer: bytes) -> bool:
+        return lock_in(answer) is not None
+
+    def walker(self) -> Walker:
+        return Walker(self._machine)
+
+    # `Replicated` declares neither of the next two hooks, because subclasses cannot override its
+    # names, and the built-in types are ordinary subclasses.
+
+    @property
+    def has_settings(self) -> bool:
+        return hasattr(self._machine, "_trioraft_has_settings")
+
+    def end_history(self, index: Index, is_committed: bool) -> bool:
+        if (hook := getattr(self._machine, "_trioraft_end_history", None)) is not None:
+            hook(index, is_committed)
+        return hook is not None

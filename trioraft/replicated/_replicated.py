@@ -10,8 +10,7 @@ import contextlib
 import functools
 import itertools
 import logging
-import math
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
@@ -19,16 +18,14 @@ from .._errors import ConfigError, VersionError, WireError, check_flag, repr_of
 from .._machine import ApplyContext, Codec, Digest, StateMachine, is_process_local_error
 from .._types import Index
 from ..group import (
-    Condition,
+    HostedObject,
     LocalQuestion,
-    Pending,
-    PendingLock,
     Postponed,
     PrefixedView,
     is_large,
     refuse_generator,
 )
-from ..sessions import BATCH, Batch
+from ..sessions import BATCH
 from ._batches import answer_batch
 from ._body import Body
 from ._by_name import PREPARE, prepare
@@ -52,7 +49,7 @@ from ._methods import (
     fields_in_code,
 )
 from ._migrations import FIELDS_BODY, UPGRADE_BODY, Migrations, find_migrations
-from ._results import condition_of, encode_locked, encode_unknown, lock_in
+from ._results import encode_locked, encode_unknown
 from ._snapshot_header import IS_NEW, header_of, read_header
 from ._state import (
     GONE,
@@ -78,7 +75,7 @@ from ._strict import (
 from ._unknown import unknown_attributes
 from ._upgrade import upgrade_to
 from ._walks import Walker
-from .exchange import Exchange, answer_query, apply_entry, summarize
+from .exchange import Exchange, answer_query, apply_entry
 from .values import TYPED_LEVEL, UNCHANGING, Annotations, Copier, freeze_attributes
 
 _log = logging.getLogger("trioraft.node")
@@ -181,8 +178,6 @@ class Replicated(StateMachine):
 
     # NB: calls retry until they succeed, so a timeout would restart a long query forever.
     _trioraft_waits_for_queries: ClassVar[bool] = True
-
-    _trioraft_has_levels: ClassVar[bool] = True
 
     _trioraft_methods: ClassVar[dict[str, Command[..., Any] | Query[..., Any]]] = {}
     _trioraft_is_strict: ClassVar[bool] = False
@@ -498,8 +493,8 @@ class Replicated(StateMachine):
         """Whether the state is in the attributes, which is assumed unless `save` is overridden."""
         return type(self).save is Replicated.save
 
-    def _trioraft_walker(self) -> Walker:
-        return Walker(self)
+    def _trioraft_hosted(self) -> HostedObject:
+        return self._trioraft.replica
 
     def _trioraft_replaced(self) -> None:
         """Called when a snapshot or a migration has replaced the attributes."""
@@ -523,21 +518,6 @@ class Replicated(StateMachine):
     def _trioraft_has_exchange(self) -> bool:
         return self._trioraft.state.exchange is not None
 
-    def _trioraft_pending(self, keys: Collection[str]) -> Pending | None:
-        exchange = self._trioraft.state.exchange
-        return None if exchange is None else summarize(exchange, keys)
-
-    def _trioraft_lock(self, index: float = math.inf) -> tuple[PendingLock | None, Index]:
-        """Return the lock, unless it began after `index`, and `Exchange.applying`. Thread-safe."""
-        if (exchange := self._trioraft.state.exchange) is None:
-            return None, 0
-        # NB: in this order. A lock ends before its commit runs.
-        lock, applying = exchange.transactions.locked(), exchange.applying
-        # A call number does not tell when the lock began, so that may have been before `index`.
-        if lock is None or (lock.first > index and not self._trioraft.state.numbers.is_used):
-            return None, applying
-        return PendingLock(lock.key, lock.coordinator, lock.awaited, lock.time), applying
-
     def _trioraft_upgrade_level(self, version: int) -> int:
         """Return the feature level below which an upgrade to `version` is unsafe."""
         steps = self._trioraft_migrations.steps
@@ -554,14 +534,6 @@ class Replicated(StateMachine):
         """Whether an upgrade to `version` changes the state, and so may fail."""
         steps = self._trioraft_migrations.steps
         return any(self._trioraft.state.version < number <= version for number, _ in steps)
-
-    def _trioraft_condition(self, answer: bytes | Batch) -> Condition | None:
-        """Return what a query with this outcome waits for, or None if it has a result."""
-        return None if isinstance(answer, dict) else condition_of(answer)  # a batch never waits
-
-    def _trioraft_met_lock(self, answer: bytes) -> bool:
-        """Whether a query with this outcome did not run, because the object was locked."""
-        return lock_in(answer) is not None
 
     def _trioraft_set_level(self, level: int) -> None:
         self._trioraft.state.level = level

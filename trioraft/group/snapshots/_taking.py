@@ -47,6 +47,7 @@ from ...wire import (
     default_compression,
 )
 from .._context import Shared
+from .._object import hosted_object
 from ._restoring import (
     GilYielder,
     as_exception,
@@ -387,7 +388,8 @@ class SnapshotTaker:
         # A named group is constructed without arguments, so only a subclass can pass any.
         is_built_in = type(self._machine).__module__.startswith("trioraft.")
         is_fixed = is_built_in and self._key.group_id in PLACED_IDS
-        return hasattr(self._machine, "_trioraft_has_settings") and not is_fixed
+        hosted = hosted_object(self._machine)
+        return hosted is not None and hosted.has_settings and not is_fixed
 
     def saved(self, at: EntryId) -> None:
         """Record a new snapshot, taken here or received, from which the next interval counts."""
