@@ -408,7 +408,7 @@ class RoutedGroup:
             self.generation += 1
             self.key, self._seen, self._seen_before = key, 0, max(self._seen, self._seen_before)
             if self._stub is not None:
-                calls_of(self._stub).caller.forget_group()
+                calls_of(self._stub).caller.negotiator.forget_group()
             if "batch_bytes" in info and not info["feature_level"]:
                 # A new group is about to raise its level, and only then takes batches.
                 self._refresh_at = trio.current_time() + BACKOFF_MAX

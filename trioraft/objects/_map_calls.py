@@ -25,7 +25,7 @@ async def require_level(store: Map[Any], name: str, level: int = LEVEL) -> None:
     if calls.state.level < level:
         group = calls.check(name)
         group.loop_guard.check(name)
-        await calls.caller.require_level(group, level, name)
+        await calls.caller.negotiator.require_level(group, level, name)
 
 
 async def write_batch(

@@ -160,7 +160,9 @@ async def _locate(objects: list[Calls]) -> None:
         for ended in [*calls.caller.prior_reads.values()]:  # a step is a write through its object
             await ended.wait()
         if calls.state.level < EXCHANGE_LEVEL:
-            await calls.caller.require_level(_group_of(calls), EXCHANGE_LEVEL, "atomically")
+            await calls.caller.negotiator.require_level(
+                _group_of(calls), EXCHANGE_LEVEL, "atomically"
+            )
 
 
 class _Packed(NamedTuple):
@@ -197,7 +199,9 @@ async def _pack(steps: Sequence[Step[Any]]) -> dict[GroupId, list[_Packed]]:
         group, args, kwargs = _group_of(calls), each._args, each._kwargs
         if method.feature_level > calls.state.level:  # here, the error names the public method
             detail = " with or_abort()" if each._aborts else ""
-            await calls.caller.require_level(group, method.feature_level, each._name, detail)
+            await calls.caller.negotiator.require_level(
+                group, method.feature_level, each._name, detail
+            )
         if isinstance(method, Command):
             call = await calls.caller.pack_command(group, method, args, kwargs)
         else:

@@ -57,12 +57,12 @@ async def call_by_name(
         raise (TypeError if prepared["is_signature"] else WireError)(prepared["error"])
     name, arguments = prepared["name"], prepared["arguments"]
     if prepared["feature_level"] > calls.state.level:
-        await calls.caller.require_level(group, prepared["feature_level"], method)
+        await calls.caller.negotiator.require_level(group, prepared["feature_level"], method)
     if prepared["level"] is not None:
         answer = await calls.caller.read(group, [name, arguments], prepared["level"])
     else:
         if prepared["fields"]:
-            await calls.caller.check_fields(group, arguments, prepared["fields"], method)
+            await calls.caller.negotiator.check_fields(group, arguments, prepared["fields"], method)
         call = Call(name, prepared["version"], arguments)
         answer = await calls.caller.submit(group, await encode_if_large(call))
     size = len(answer) if isinstance(answer, bytes) else 0

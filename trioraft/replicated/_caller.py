@@ -111,119 +111,28 @@ _LOCKED_INTERVAL: Final = 0.05
 """Seconds between two attempts of a command that cannot wait in the line of a locked object."""
 
 
-class ObjectCaller:
-    """Sends the commands and queries of one object, on a member or in a client."""
+class Negotiator:
+    """Settles the feature level, the fields and the strictness that one caller's calls need."""
 
-    def __init__(self, calls: Calls, machine: Replicated) -> None:
+    def __init__(
+        self,
+        calls: Calls,
+        machine: Replicated,
+        submit: Callable[[ObjectGroup, Call], Awaitable[bytes]],
+    ) -> None:
         """
         Args:
-            calls: has the group's version, feature level and fields, as this process knows them.
+            submit: `ObjectCaller.submit`, so that these entries share the session of the calls.
         """
         self._calls, self._state, self._machine = calls, calls.state, machine
-        self._session: Session | None = None
+        self._submit = submit
         self._learned_fields: FieldTable = {}
         """The table that the group last returned. A member's own replica may lag behind it."""
         self._fields_lock: trio.Lock | None = None
         self._level_asked_at = -math.inf
         self._strict_lock: trio.Lock | None = None
-        self._may_be_new = machine._trioraft_is_strict
+        self.may_be_new = machine._trioraft_is_strict
         """Whether commands must first check that the group does not have to become strict."""
-        self._packing_lock: trio.Lock | None = None
-        self._rounds: Rounds | None = None
-        self.prior_reads: Final[dict[trio.lowlevel.Task, trio.Event]] = {}
-        """Background reads that later commands must not overtake, each with its completion."""
-
-    async def propose(
-        self,
-        group: ObjectGroup,
-        method: Command[..., Any],
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
-        convert: Callable[[tuple[Any, ...], dict[str, Any]], Any] | None = None,
-    ) -> Any:
-        """Execute a command and return its result. `Replicated` lists the errors.
-
-        Args:
-            convert: `Method.convert`, if the arguments were too large to convert them at once.
-        """
-        group.loop_guard.check(method.body.name)
-        # The common case avoids the cost of another coroutine.
-        is_ready = EXCHANGE_LEVEL <= self._state.level >= method.feature_level
-        if (
-            convert
-            or are_large(args, kwargs)
-            or (self._packing_lock and self._packing_lock.locked())
-        ):
-            self._packing_lock = self._packing_lock or trio.Lock()
-            async with self._packing_lock:  # later commands must not overtake a large one
-                if convert is not None:
-                    args, kwargs, _ = await pack_anywhere(convert, args, kwargs)
-                call = await self.pack_command(group, method, args, kwargs)
-        elif (fitted := self._fit(method, args, kwargs) if is_ready else None) is None:
-            call = await self.pack_command(group, method, args, kwargs)
-        else:
-            call = (
-                await self.admit(group, fitted, method) if has_typed(fitted.arguments) else fitted
-            )
-        answer = await self.submit(group, call)
-        while call.version < method.newest and is_unknown(answer):
-            # A migration overtook the call, so it did not run. Retry with the body now in use.
-            await group.retry(group.read_barrier)
-            newer = await self._fit_any(method, args, kwargs)
-            if newer is None or newer.version == call.version:
-                break
-            call = newer
-            if has_typed(call.arguments):
-                call = await self.admit(group, call, method)
-            answer = await self.submit(group, call)
-        declared, body = self._machine.declared_errors, method.bodies[call.version]
-        try:
-            if len(answer) > LONG_BYTES and is_long(answer):
-                return await in_thread(
-                    partial(open_answer, answer, declared, method.body.name, group.id, body)
-                )
-            return open_answer(answer, declared, method.body.name, group.id, body)
-        except CommandFailedError as error:
-            await self._mention_upgrade(error, group)
-            if keeps_changes(self._machine, body):
-                await self._mention_changes(error, group)
-            raise
-
-    async def pack_command(
-        self,
-        group: ObjectGroup,
-        method: Command[..., Any],
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
-    ) -> Call:
-        """Return the call for the version in use, if all replicas can apply it.
-
-        Raises:
-            VersionError: the version, fields or feature level in use do not support the call.
-            WireError, ConfigError: see `Body.pack`.
-        """
-        if method.feature_level > self._state.level:
-            await self.require_level(group, method.feature_level, method.body.name)
-        call = await self._fit_any(method, args, kwargs)
-        if call is None:
-            # A replica that has just started may not know the version in use yet.
-            await group.retry(group.read_barrier)
-            call = await self._fit_any(method, args, kwargs)
-        if call is None:
-            text = (
-                f"version {self._state.version} is in use in group {group.id}, and"
-                f" {method.body.name}() with these arguments needs"
-            )
-            raise VersionError(
-                f"{text} version {method.newest}: call upgrade() when all nodes run this code."
-                " Nothing is in the log"
-            )
-        body = method.bodies[call.version]
-        if self._state.level < EXCHANGE_LEVEL and needs_exchange(self._machine, body):
-            await self.require_level(group, EXCHANGE_LEVEL, body.name, " with timers or messages")
-        if has_typed(call.arguments):
-            call = await self.admit(group, call, method)
-        return call
 
     async def admit(self, group: ObjectGroup, call: Call, method: Command[..., Any]) -> Call:
         """Return a command with typed arguments in a form that all replicas can decode."""
@@ -235,6 +144,60 @@ class ObjectCaller:
         await self.check_fields(group, call.arguments, own, name)
         return call
 
+    def forget_group(self) -> None:
+        """Drop what a client has learned about its group, because that was re-created."""
+        self._state.version = self._state.level = 0
+        self._state.is_strict, self._learned_fields = False, {}
+
+    # --- the feature level ------------------------------------------------------------------------
+
+    async def wait_level(self, group: ObjectGroup, level: int) -> bool:
+        """Return whether the group has reached a feature level. Waits briefly, because this caller
+        may lag, or a new leader may be about to raise the level.
+        """
+        for attempt in range(_LEVEL_CHECKS):
+            if self._state.level >= level:
+                break
+            await trio.sleep(_LEVEL_INTERVAL if attempt else 0)
+            await group.retry(group.read_barrier)
+        return self._state.level >= level
+
+    async def require_level(
+        self, group: ObjectGroup, level: int, name: str, detail: str = ""
+    ) -> None:
+        """Check that the group has the feature level that the method `name` needs.
+
+        Raises:
+            VersionError: the group stays below that level.
+        """
+        if await self.wait_level(group, level):
+            return
+        if name.startswith("_") and "." in name:  # a private base class defines the method
+            name = f"{type(self._machine).__name__}.{name.partition('.')[2]}"
+        raise FeatureLevelError(
+            f"{name}(){detail} needs feature level {level}, and group {group.id} is at level"
+            f" {self._state.level}, because a member has not connected to the leader yet or runs"
+            " an older trioraft. Start, upgrade or remove that member (see `trioraft members"
+            f" {group.id}`), and call again: the level then rises automatically. Nothing is in the"
+            " log"
+        )
+
+    async def for_level(
+        self, group: ObjectGroup, body: Body, arguments: dict[str, Any]
+    ) -> dict[str, Any]:
+        """Return typed arguments in a form that the group's feature level has."""
+        await self.require_level(group, TYPED_LEVEL, body.name, " with typed arguments")
+
+        async def repack() -> dict[str, Any]:
+            run = partial(body.for_level, arguments, self._state.level)
+            is_slow = self._state.level < FINISHED_LEVEL and are_large((), arguments)
+            return await in_thread(run) if is_slow else run()
+
+        with suppress(WireError):  # a stale query must work without a leader, so ask only if needed
+            return await repack()
+        await self.wait_level(group, FINISHED_LEVEL)
+        return await repack()
+
     async def _learn_level(self, group: ObjectGroup) -> None:
         """Refresh the feature level, unless that was done recently. No response reports it, so a
         client would otherwise never notice that it has risen.
@@ -244,6 +207,8 @@ class ObjectCaller:
             if trio.current_time() >= self._level_asked_at + _LEVEL_AGE_MAX:
                 await group.retry(group.read_barrier)
                 self._level_asked_at = trio.current_time()
+
+    # --- the fields in use ------------------------------------------------------------------------
 
     async def check_fields(
         self, group: ObjectGroup, arguments: dict[str, Any], own: FieldTable, name: str
@@ -285,11 +250,13 @@ class ObjectCaller:
         if extend and (covers(self._state.fields, own) or covers(self._learned_fields, own)):
             return
         call = Call(UPGRADE, 1, {FIELDS: pack(own, "the fields"), EXTEND: extend})
-        while True:  # noqa: ASYNC913  # `submit` is a checkpoint
+        while True:  # noqa: ASYNC913  # `_submit` is a checkpoint
             with suppress(ResultError):  # lost, and too large to cache; the entry is idempotent
-                answer = await self.submit(group, call)
+                answer = await self._submit(group, call)
                 break
         self._learned_fields = open_answer(answer, (), "upgrade", group.id)
+
+    # --- strictness -------------------------------------------------------------------------------
 
     async def make_strict(self, group: ObjectGroup) -> None:
         """Log that the group is strict, unless it is.
@@ -302,7 +269,7 @@ class ObjectCaller:
         if not self._state.is_strict:
             name = type(self._machine).__name__
             await self.require_level(group, STRICT_LEVEL, name, " with strict=True")
-            open_answer(await self.submit(group, STRICT_CALL), (), "upgrade", group.id)
+            open_answer(await self._submit(group, STRICT_CALL), (), "upgrade", group.id)
             await group.retry(group.read_barrier)
 
     async def begin_strict(self, group: ObjectGroup) -> None:
@@ -311,7 +278,7 @@ class ObjectCaller:
         Raises:
             VersionError: see `make_strict`.
         """
-        if not self._may_be_new:
+        if not self.may_be_new:
             return
         calls, lock = self._calls, self._strict_lock or trio.Lock()
         self._strict_lock = lock
@@ -320,45 +287,11 @@ class ObjectCaller:
                 await group.retry(group.read_barrier)  # this replica may not have replayed its log
                 if calls.replica.is_new:
                     await self.make_strict(group)
-        self._may_be_new = lock.locked()
+        self.may_be_new = lock.locked()
 
-    def forget_group(self) -> None:
-        """Drop what a client has learned about its group, because that was re-created."""
-        self._state.version = self._state.level = 0
-        self._state.is_strict, self._learned_fields = False, {}
+    # --- hints in errors --------------------------------------------------------------------------
 
-    async def wait_level(self, group: ObjectGroup, level: int) -> bool:
-        """Return whether the group has reached a feature level. Waits briefly, because this caller
-        may lag, or a new leader may be about to raise the level.
-        """
-        for attempt in range(_LEVEL_CHECKS):
-            if self._state.level >= level:
-                break
-            await trio.sleep(_LEVEL_INTERVAL if attempt else 0)
-            await group.retry(group.read_barrier)
-        return self._state.level >= level
-
-    async def require_level(
-        self, group: ObjectGroup, level: int, name: str, detail: str = ""
-    ) -> None:
-        """Check that the group has the feature level that the method `name` needs.
-
-        Raises:
-            VersionError: the group stays below that level.
-        """
-        if await self.wait_level(group, level):
-            return
-        if name.startswith("_") and "." in name:  # a private base class defines the method
-            name = f"{type(self._machine).__name__}.{name.partition('.')[2]}"
-        raise FeatureLevelError(
-            f"{name}(){detail} needs feature level {level}, and group {group.id} is at level"
-            f" {self._state.level}, because a member has not connected to the leader yet or runs"
-            " an older trioraft. Start, upgrade or remove that member (see `trioraft members"
-            f" {group.id}`), and call again: the level then rises automatically. Nothing is in the"
-            " log"
-        )
-
-    async def _mention_upgrade(self, error: Exception, group: ObjectGroup) -> None:
+    async def mention_upgrade(self, error: Exception, group: ObjectGroup) -> None:
         """Add a hint to a method's error if the body may expect the state of a newer version."""
         newest = self._machine._trioraft_newest
         if self._state.version < newest:  # this caller's view may be stale
@@ -371,7 +304,7 @@ class ObjectCaller:
             )
             error.args = (f"{error} ({hint})",)
 
-    async def _mention_changes(self, error: CommandFailedError, group: ObjectGroup) -> None:
+    async def mention_changes(self, error: CommandFailedError, group: ObjectGroup) -> None:
         """Add to the error of a command that it was not undone, unless the group is strict."""
         if self._state.is_strict:
             return
@@ -381,14 +314,127 @@ class ObjectCaller:
         if not self._state.is_strict:
             error.args = (f"{error} ({changes_stay(self._machine)})",)
 
+
+class ObjectCaller:
+    """Sends the commands and queries of one object, on a member or in a client."""
+
+    def __init__(self, calls: Calls, machine: Replicated) -> None:
+        """
+        Args:
+            calls: has the group's version, feature level and fields, as this process knows them.
+        """
+        self._calls, self._state, self._machine = calls, calls.state, machine
+        self._session: Session | None = None
+        self.negotiator: Final = Negotiator(calls, machine, self.submit)
+        self._packing_lock: trio.Lock | None = None
+        self._rounds: Rounds | None = None
+        self.prior_reads: Final[dict[trio.lowlevel.Task, trio.Event]] = {}
+        """Background reads that later commands must not overtake, each with its completion."""
+
+    async def propose(
+        self,
+        group: ObjectGroup,
+        method: Command[..., Any],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        convert: Callable[[tuple[Any, ...], dict[str, Any]], Any] | None = None,
+    ) -> Any:
+        """Execute a command and return its result. `Replicated` lists the errors.
+
+        Args:
+            convert: `Method.convert`, if the arguments were too large to convert them at once.
+        """
+        group.loop_guard.check(method.body.name)
+        # The common case avoids the cost of another coroutine.
+        is_ready = EXCHANGE_LEVEL <= self._state.level >= method.feature_level
+        if (
+            convert
+            or are_large(args, kwargs)
+            or (self._packing_lock and self._packing_lock.locked())
+        ):
+            self._packing_lock = self._packing_lock or trio.Lock()
+            async with self._packing_lock:  # later commands must not overtake a large one
+                if convert is not None:
+                    args, kwargs, _ = await pack_anywhere(convert, args, kwargs)
+                call = await self.pack_command(group, method, args, kwargs)
+        elif (fitted := self._fit(method, args, kwargs) if is_ready else None) is None:
+            call = await self.pack_command(group, method, args, kwargs)
+        else:
+            call = (
+                await self.negotiator.admit(group, fitted, method)
+                if has_typed(fitted.arguments)
+                else fitted
+            )
+        answer = await self.submit(group, call)
+        while call.version < method.newest and is_unknown(answer):
+            # A migration overtook the call, so it did not run. Retry with the body now in use.
+            await group.retry(group.read_barrier)
+            newer = await self._fit_any(method, args, kwargs)
+            if newer is None or newer.version == call.version:
+                break
+            call = newer
+            if has_typed(call.arguments):
+                call = await self.negotiator.admit(group, call, method)
+            answer = await self.submit(group, call)
+        declared, body = self._machine.declared_errors, method.bodies[call.version]
+        try:
+            if len(answer) > LONG_BYTES and is_long(answer):
+                return await in_thread(
+                    partial(open_answer, answer, declared, method.body.name, group.id, body)
+                )
+            return open_answer(answer, declared, method.body.name, group.id, body)
+        except CommandFailedError as error:
+            await self.negotiator.mention_upgrade(error, group)
+            if keeps_changes(self._machine, body):
+                await self.negotiator.mention_changes(error, group)
+            raise
+
+    async def pack_command(
+        self,
+        group: ObjectGroup,
+        method: Command[..., Any],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+    ) -> Call:
+        """Return the call for the version in use, if all replicas can apply it.
+
+        Raises:
+            VersionError: the version, fields or feature level in use do not support the call.
+            WireError, ConfigError: see `Body.pack`.
+        """
+        if method.feature_level > self._state.level:
+            await self.negotiator.require_level(group, method.feature_level, method.body.name)
+        call = await self._fit_any(method, args, kwargs)
+        if call is None:
+            # A replica that has just started may not know the version in use yet.
+            await group.retry(group.read_barrier)
+            call = await self._fit_any(method, args, kwargs)
+        if call is None:
+            text = (
+                f"version {self._state.version} is in use in group {group.id}, and"
+                f" {method.body.name}() with these arguments needs"
+            )
+            raise VersionError(
+                f"{text} version {method.newest}: call upgrade() when all nodes run this code."
+                " Nothing is in the log"
+            )
+        body = method.bodies[call.version]
+        if self._state.level < EXCHANGE_LEVEL and needs_exchange(self._machine, body):
+            await self.negotiator.require_level(
+                group, EXCHANGE_LEVEL, body.name, " with timers or messages"
+            )
+        if has_typed(call.arguments):
+            call = await self.negotiator.admit(group, call, method)
+        return call
+
     async def submit(self, group: ObjectGroup, call: Call) -> bytes:
         """Apply a command exactly once, and return its encoded result.
 
         All commands of this object share one session. If it has expired, commands that are known
         not to be in the log are retried in a new one.
         """
-        if self._may_be_new and call.name != UPGRADE:
-            await self.begin_strict(group)
+        if self.negotiator.may_be_new and call.name != UPGRADE:
+            await self.negotiator.begin_strict(group)
         if self.prior_reads and trio.lowlevel.current_task() not in self.prior_reads:
             for ended in [*self.prior_reads.values()]:
                 await ended.wait()
@@ -466,7 +512,7 @@ class ObjectCaller:
         group.loop_guard.check(method.body.name)
         calls, body = self._calls, method.body
         is_ready = (
-            calls.state.level >= FINISHED_LEVEL >= method.feature_level and len(method.bodies) == 1
+            self._state.level >= FINISHED_LEVEL >= method.feature_level and len(method.bodies) == 1
         )
         if is_ready and not are_large(args, kwargs):
             arguments = body.pack(args, kwargs, calls.checks_arguments)  # saves a coroutine
@@ -475,7 +521,7 @@ class ObjectCaller:
         try:
             answer = await self.read(group, [method.name, arguments], method.level)
         except QueryFailedError as error:
-            await self._mention_upgrade(error, group)
+            await self.negotiator.mention_upgrade(error, group)
             raise
         declared = self._machine.declared_errors
         if len(method.bodies) > 1:
@@ -497,9 +543,9 @@ class ObjectCaller:
         calls, body, arguments = self._calls, method.body, None
         if calls.checks_arguments and len(method.bodies) > 1:
             # An older body may have other annotations, and must get the types that they name.
-            if not calls.state.version:
+            if not self._state.version:
                 await group.locate(is_fresh=True)
-            older = method.bodies[method.in_use(calls.state.version) or method.newest]
+            older = method.bodies[method.in_use(self._state.version) or method.newest]
             if older is not body:
                 with suppress(WireError):  # the group may have been upgraded since
                     body, arguments = (
@@ -509,25 +555,13 @@ class ObjectCaller:
         if arguments is None:
             pack_body = partial(body.pack, converts=calls.checks_arguments)
             arguments = await pack_anywhere(pack_body, args, kwargs)
-        if method.feature_level > calls.state.level:
-            await self.require_level(group, method.feature_level, body.name)
-        return await self.for_level(group, body, arguments) if has_typed(arguments) else arguments
-
-    async def for_level(
-        self, group: ObjectGroup, body: Body, arguments: dict[str, Any]
-    ) -> dict[str, Any]:
-        """Return typed arguments in a form that the group's feature level has."""
-        await self.require_level(group, TYPED_LEVEL, body.name, " with typed arguments")
-
-        async def repack() -> dict[str, Any]:
-            run = partial(body.for_level, arguments, self._state.level)
-            is_slow = self._state.level < FINISHED_LEVEL and are_large((), arguments)
-            return await in_thread(run) if is_slow else run()
-
-        with suppress(WireError):  # a stale query must work without a leader, so ask only if needed
-            return await repack()
-        await self.wait_level(group, FINISHED_LEVEL)
-        return await repack()
+        if method.feature_level > self._state.level:
+            await self.negotiator.require_level(group, method.feature_level, body.name)
+        return (
+            await self.negotiator.for_level(group, body, arguments)
+            if has_typed(arguments)
+            else arguments
+        )
 
     async def read(self, group: ObjectGroup, question: list[Any], level: ReadLevel) -> Outcome:
         """Send a packed query, wait while it raises `NotYet`, and return its outcome."""

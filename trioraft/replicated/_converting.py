@@ -65,7 +65,9 @@ def needs_fields(machine: Replicated, command: bytes) -> bool:
     does before its first typed one; see `_fields`.
     """
     calls, own = machine._trioraft, fields_in_code(type(machine))
-    if own.keys() <= calls.state.fields.keys() or calls.caller.has_sent_fields(calls.state.fields):
+    if own.keys() <= calls.state.fields.keys() or calls.caller.negotiator.has_sent_fields(
+        calls.state.fields
+    ):
         return False
     return calls.state.level >= TYPED_LEVEL and any(
         not is_typed(packed) and not body.annotations.converter(name).is_plain

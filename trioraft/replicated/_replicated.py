@@ -287,9 +287,9 @@ class Replicated(StateMachine):
             if calls.state.level < TYPED_LEVEL:
                 await group.retry(group.read_barrier)
             if calls.state.level >= TYPED_LEVEL:  # below it, no fields are recorded yet
-                await calls.caller.send_fields(group, own, extend=True)
+                await calls.caller.negotiator.send_fields(group, own, extend=True)
         if self._trioraft.lacks_strictness:
-            await self._trioraft.caller.make_strict(self._trioraft.check("upgrade"))
+            await self._trioraft.caller.negotiator.make_strict(self._trioraft.check("upgrade"))
         return version
 
     async def wait_change(self, after: Index) -> Index:

@@ -50,7 +50,7 @@ async def upgrade_to(machine: Replicated, version: int, *, force: bool) -> int:
     if not force:
         check_code_versions(name, version, await group.code_versions())
         if (level := machine._trioraft_upgrade_level(version)) > calls.state.level:
-            await calls.caller.require_level(group, level, f"{name}.upgrade")
+            await calls.caller.negotiator.require_level(group, level, f"{name}.upgrade")
 
     async def propose(**arguments: bool) -> int:
         answer = await calls.caller.submit(group, Call(UPGRADE, version, arguments))
@@ -59,6 +59,6 @@ async def upgrade_to(machine: Replicated, version: int, *, force: bool) -> int:
 
     arguments = {FORCE: True} if force else {}
     # A replica at feature level 0 would mistake a trial for the real upgrade.
-    if machine._trioraft_migrates(version) and await calls.caller.wait_level(group, 1):
+    if machine._trioraft_migrates(version) and await calls.caller.negotiator.wait_level(group, 1):
         await propose(**arguments, **{TRIAL: True})
     return await propose(**arguments)

@@ -60,7 +60,7 @@ class Checker:
 
     async def _begin_strict(self) -> None:
         calls = calls_of(self._machine)
-        await calls.caller.begin_strict(calls.check("upgrade"))
+        await calls.caller.negotiator.begin_strict(calls.check("upgrade"))
 
     async def _admit(
         self, build: Callable[[], Call | MessageFailure], size: int
@@ -85,11 +85,11 @@ class Checker:
         body = body_of(self._machine, call) if has_typed(call.arguments) else None
         try:
             if body is not None and isinstance(method, Command):
-                call = await calls.caller.admit(calls.check(call.name), call, method)
+                call = await calls.caller.negotiator.admit(calls.check(call.name), call, method)
             elif body is not None:
                 group = calls.check(call.name)
                 call = call._replace(
-                    arguments=await calls.caller.for_level(group, body, call.arguments)
+                    arguments=await calls.caller.negotiator.for_level(group, body, call.arguments)
                 )
         except (VersionError, WireError) as error:
             return MessageFailure.of(error)

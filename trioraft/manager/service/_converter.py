@@ -59,7 +59,7 @@ class RequestConverter:
         calls, own = calls_of(machine), fields_in_code(type(machine))
         try:
             with trio.move_on_after(_FIELDS_SECONDS), suppress(RaftError):
-                await calls.caller.send_fields(calls.check("upgrade"), own, extend=False)
+                await calls.caller.negotiator.send_fields(calls.check("upgrade"), own, extend=False)
         finally:
             self._recording.discard(group.key)
 

@@ -270,7 +270,7 @@ class NodeService:
             with trio.move_on_after(_STRICT_SECONDS):
                 # This fails without a leader, so the client looks for one.
                 await driver_of(group).requests.wait_barrier()
-                await calls.caller.begin_strict(calls.check("upgrade"))
+                await calls.caller.negotiator.begin_strict(calls.check("upgrade"))
                 group, payload = self._find(caller, request, walk)
                 driver_of(group).submit(request.kind, payload, reply)
                 failure = None
