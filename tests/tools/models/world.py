@@ -14,7 +14,7 @@ import attrs
 import trio
 
 from trioraft import GroupStoppedError, OutcomeUnknownError, connect
-from trioraft.replicated import _caller
+from trioraft.replicated import _negotiation
 from trioraft.testing import PropertyViolation, RaftCluster, raft_cluster
 from trioraft.testing.cluster._world import wall_clock_skew
 
@@ -137,7 +137,7 @@ class World:
 async def open_world(make: Callable[[], Any], seed: int) -> AsyncIterator[World]:
     """Run a cluster for the duration of the block, with all the checks of `raft_cluster`."""
     # A fault at the start keeps the feature level down for longer than calls wait for it.
-    with mock.patch.object(_caller, "_LEVEL_CHECKS", 1000):
+    with mock.patch.object(_negotiation, "_LEVEL_CHECKS", 1000):
         async with raft_cluster(make, seed=seed) as cluster, trio.open_nursery() as nursery:
             world = World(cluster, nursery)
             try:
