@@ -7,7 +7,7 @@ does not use them, and the API reference omits them because they are inherited.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TypeVar, cast
 
 from .._deprecation import INTERNAL, deprecated
 from .._errors import CommandFailedError, OutcomeUnknownError
@@ -18,11 +18,8 @@ from ..wire import Comparison, RequestKind, SnapshotPiece, SnapshotReply
 from ._driver import Driver
 from ._inbox import Inbox
 from ._leadership import OutcomeResolver
-from ._local_group import LocalGroup
+from ._local_group import LocalGroup, ReadableGroup
 from ._problems import Trouble
-
-if TYPE_CHECKING:
-    from ._group import RaftGroup
 
 T = TypeVar("T")
 
@@ -35,7 +32,7 @@ class DeprecatedGroupMembers:
 
     @property
     def _local(self) -> LocalGroup:
-        return LocalGroup(cast("RaftGroup", self), self._driver, self._guard)
+        return LocalGroup(cast(ReadableGroup, self), self._driver, self._guard)
 
     @property
     @deprecated(INTERNAL)

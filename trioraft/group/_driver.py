@@ -66,7 +66,7 @@ from ._divergence import DivergenceDetector, ReplicaRepair
 from ._host import Host
 from ._inbox import Inbox
 from ._leadership import Leadership, OutcomeResolver, RequestTimeouts
-from ._nursery import GroupNursery, Work
+from ._nursery import GroupNursery, Nursery, Work
 from ._object import hosted_object
 from ._pending import PendingWatch
 from ._problems import Trouble, explain as explain_problem, find_trouble
@@ -84,6 +84,7 @@ from .snapshots._taking import SnapshotTaker
 
 if TYPE_CHECKING:
     from ..storage import GroupRecord, LogStorage, SnapshotReader
+    from ._tracing import Tracing
 
 COMMIT_REQUEST_LEVEL: Final = 3
 """The feature level from which a node understands `CommitRequest`."""
@@ -109,21 +110,15 @@ def _guarded(method: Callable[[Driver, int], None]) -> Callable[[Driver, int], N
     return guarded
 
 
-class Driver:
-    """A running replica, as its node sees it. Users get a `RaftGroup` instead.
+class Components:
+    """The components of one replica. Diagnosis reads them, and `Driver` runs them."""
 
-    It owns the replica's components, and implements `Ports` for its `Stepper`.
-    """
-
-    # A node may hold many thousands of drivers, and a dict would add 1.2 KiB to each.
+    # A node may hold many thousands of replicas, and a dict would add 1.2 KiB to each.
     __slots__ = (
-        *("_agreement", "_configuration", "_deadline", "_due_at", "_due_bytes"),
-        *("_due_index", "_groups", "host", "id", "_is_holding", "_is_running", "log"),
-        *("_memory_high", "_memory_low", "_next_poll", "_nursery", "_receiver", "_retries"),
-        *("_sender", "_taken", "_stepper", "accepted", "applier", "apply", "backlog", "codec"),
-        *("core", "failure", "inbox", "key", "leadership", "machine", "next_sequence"),
-        *("patience", "proposals", "requests", "state_check", "stopped_members", "taker"),
-        *("pending", "_replay"),
+        *("_agreement", "_receiver", "_retries", "_sender", "_tasks", "applier", "backlog"),
+        *("codec", "core", "failure", "host", "id", "inbox", "key", "leadership", "log"),
+        *("machine", "patience", "pending", "proposals", "requests", "state_check"),
+        *("stopped_members", "taker"),
     )
 
     def __init__(
@@ -132,9 +127,11 @@ class Driver:
         durable: Durable,
         machine: StateMachine,
         log: LogStorage,
-        *,
         config: GroupConfig,
         host: Host,
+        tracing: Tracing | None,
+        tasks: Nursery,
+        wake: Callable[[], None],
     ) -> None:
         key = record.key
         self.key: Final = key
@@ -142,8 +139,8 @@ class Driver:
         self.machine: Final = machine
         self.failure: Exception | None = None
         """The error that stopped this replica. None while it runs and after a clean stop."""
-        self.log, self.host = log, host
-        self.inbox: Final = Inbox(config.inbox_events_max, config.inbox_bytes_max, self._wake)
+        self.log, self.host, self._tasks = log, host, tasks
+        self.inbox: Final = Inbox(config.inbox_events_max, config.inbox_bytes_max, wake)
         self.codec: Final = codec_of(machine)
         self.proposals: Final = Proposals()
         self.applier: Final = Applier(
@@ -172,7 +169,8 @@ class Driver:
         self.backlog: Final = Backlog(shared)
         self.leadership: Final = Leadership(RoleChange(core.role, core.term, None), self)
         self.patience: Final = RequestTimeouts(shared, self.proposals, self.leadership)
-        self.requests: Final = self._make_requests(shared)
+        make_requests = Requests if tracing is None else tracing.requests
+        self.requests: Final = make_requests(shared, self.leadership, self.patience)
         self.state_check: StateCheck | None = None
         """Set by the node if it checks this state machine in the background."""
         self.stopped_members: tuple[tuple[NodeId, str], ...] = ()
@@ -183,42 +181,21 @@ class Driver:
         self._retries: Retries | None = None
         self._sender: SnapshotSender | None = None
         self._receiver: SnapshotReceiver | None = None
-        # The `Ports` methods that map directly to a method of a component.
-        self.next_sequence: Final = host.next_sequence
-        self.accepted, self.apply = self.proposals.add, self.applier.apply
-        if host.tracing is not None:
-            stages = host.tracing.stages(self.accepted, self.apply)
-            self.accepted, self.apply = stages.accepted, stages.apply
-        self._groups: trio.Nursery  # set by `start`
-        self._nursery: GroupNursery | None = None
-        self._is_running = self._is_holding = False
-        self._stepper = Stepper(core, self)
-        self._taken: Sequence[Event] = ()
-        self._deadline = NEVER  # as last reported to the node
-        # The log's memory use is reported when it leaves this range.
-        self._memory_low, self._memory_high = -MEMORY_STEP, MEMORY_STEP
-        # When `_work` is next due, by applied index, applied bytes and time.
-        self._due_index = self._due_bytes = self._due_at = 0
-        # Milliseconds from a fast-path step to `poll`, which computes the exact deadline. Such a
-        # step never creates an earlier deadline. A follower on the fast path has none.
-        self._next_poll = NEVER
-        self._configuration = core.configuration
-        self._replay: ReplayCheck | None = None
-        hosted = hosted_object(machine)
-        if hosted is not None and host.replay is not None and replays_user_code(machine):
-            self._replay = hosted.replay = ReplayCheck(host.replay, self, durable)
-        log.attach(self)
-
-    def _make_requests(self, shared: Shared) -> Requests:
-        make = Requests if shared.host.tracing is None else shared.host.tracing.requests
-        return make(shared, self.leadership, self.patience)
 
     @property
     def _shared(self) -> Shared:
         # Not cached, because each component copies the fields that it needs.
         core, applier, host = self.core, self.applier, self.host
         return Shared(
-            self.key, self.machine, core.config, core, applier, self.log, self.inbox, host, self
+            self.key,
+            self.machine,
+            core.config,
+            core,
+            applier,
+            self.log,
+            self.inbox,
+            host,
+            self._tasks,
         )
 
     @property
@@ -247,6 +224,89 @@ class Driver:
             self._receiver = SnapshotReceiver(self._shared)
         return self._receiver
 
+    @property
+    def agreement_if_created(self) -> DivergenceDetector | None:
+        return self._agreement
+
+    @property
+    def retries_if_created(self) -> Retries | None:
+        return self._retries
+
+    def can_be_asked(self, leader: NodeId) -> bool:
+        """Whether the leader is this node, or was heard from recently and is connected."""
+        host = self.host
+        return leader == host.node_id or (
+            self.core.hears_leader(host.now()) and host.reaches(leader)
+        )
+
+    def why_members_stopped(self) -> str | None:
+        """Describe the replicas that are known to have stopped on other nodes, or return None."""
+        if not self.stopped_members:
+            return None
+        first, reason = min(self.stopped_members)
+        nodes = " and ".join(f"node {node_id}" for node_id, _ in sorted(self.stopped_members))
+        return (
+            f"the group has stopped on {nodes}; node {first} reports: {reason}; remove the cause,"
+            " and restart there"
+        )
+
+    def stopped_error(self) -> GroupStoppedError:
+        return GroupStoppedError(self.id, self.failure)
+
+
+class Driver(Components):
+    """A running replica, as its node sees it. Users get a `RaftGroup` instead.
+
+    It runs the replica's `Components`, and implements `Ports` for its `Stepper`.
+    """
+
+    __slots__ = (
+        *("_configuration", "_deadline", "_due_at", "_due_bytes", "_due_index", "_groups"),
+        *("_is_holding", "_is_running", "_memory_high", "_memory_low", "_next_poll", "_nursery"),
+        *("_replay", "_stepper", "_taken", "accepted", "apply", "next_sequence"),
+    )
+
+    def __init__(
+        self,
+        record: GroupRecord,
+        durable: Durable,
+        machine: StateMachine,
+        log: LogStorage,
+        *,
+        config: GroupConfig,
+        host: Host,
+        tracing: Tracing | None = None,
+    ) -> None:
+        super().__init__(record, durable, machine, log, config, host, tracing, self, self._wake)
+        key, core = self.key, self.core
+        # The `Ports` methods that map directly to a method of a component.
+        self.next_sequence: Final = host.next_sequence
+        self.accepted, self.apply = self.proposals.add, self.applier.apply
+        if tracing is not None:
+            stages = tracing.stages(self.accepted, self.apply)
+            self.accepted, self.apply = stages.accepted, stages.apply
+        self._groups: trio.Nursery  # set by `start`
+        self._nursery: GroupNursery | None = None
+        self._is_running = self._is_holding = False
+        self._stepper = Stepper(core, self)
+        self._taken: Sequence[Event] = ()
+        self._deadline = NEVER  # as last reported to the node
+        # The log's memory use is reported when it leaves this range.
+        self._memory_low, self._memory_high = -MEMORY_STEP, MEMORY_STEP
+        # When `_work` is next due, by applied index, applied bytes and time.
+        self._due_index = self._due_bytes = self._due_at = 0
+        # Milliseconds from a fast-path step to `poll`, which computes the exact deadline. Such a
+        # step never creates an earlier deadline. A follower on the fast path has none.
+        self._next_poll = NEVER
+        self._configuration = core.configuration
+        self._replay: ReplayCheck | None = None
+        hosted = hosted_object(machine)
+        if hosted is not None and host.replay is not None and replays_user_code(machine):
+            self._replay = hosted.replay = ReplayCheck(
+                host.replay, key, machine, core, self.applier, durable
+            )
+        log.attach(self)
+
     # --- state ------------------------------------------------------------------------------------
 
     @property
@@ -266,14 +326,6 @@ class Driver:
     def outcomes(self) -> OutcomeResolver:
         """Determines the outcome of entries for which the result was lost."""
         return OutcomeResolver(self.core, self.applier)
-
-    @property
-    def agreement_if_created(self) -> DivergenceDetector | None:
-        return self._agreement
-
-    @property
-    def retries_if_created(self) -> Retries | None:
-        return self._retries
 
     def status(self) -> GroupStatus:
         return describe(self, self.explain())
@@ -663,13 +715,6 @@ class Driver:
         """Poll the components when the next entry is applied, even on the fast path."""
         self._due_index = min(self._due_index, self.applier.applied_index + 1)
 
-    def can_be_asked(self, leader: NodeId) -> bool:
-        """Whether the leader is this node, or was heard from recently and is connected."""
-        host = self.host
-        return leader == host.node_id or (
-            self.core.hears_leader(host.now()) and host.reaches(leader)
-        )
-
     async def open_snapshot(self, at: EntryId) -> SnapshotReader:
         """Open a snapshot file for a backup.
 
@@ -689,20 +734,6 @@ class Driver:
         self.failure = error
         self.host.counters.groups_failed += 1
         self.host.announcer.announce(GroupFailed(self.id, error))
-
-    def why_members_stopped(self) -> str | None:
-        """Describe the replicas that are known to have stopped on other nodes, or return None."""
-        if not self.stopped_members:
-            return None
-        first, reason = min(self.stopped_members)
-        nodes = " and ".join(f"node {node_id}" for node_id, _ in sorted(self.stopped_members))
-        return (
-            f"the group has stopped on {nodes}; node {first} reports: {reason}; remove the cause,"
-            " and restart there"
-        )
-
-    def stopped_error(self) -> GroupStoppedError:
-        return GroupStoppedError(self.id, self.failure)
 
     def close(self) -> None:
         """Stop the replica: fail all current and future calls, and cancel its tasks. Peers stop

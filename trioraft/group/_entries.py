@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from time import perf_counter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 import trio
 
@@ -25,13 +25,11 @@ from ..sessions import (
 )
 from ..wire import boundary_in, is_of_renumbering, original
 from ._host import Host
+from ._numbering import Numbering
 from ._object import HostedObject, hosted_object
 from ._queries import SLOW_SECONDS
-from ._walks import LONG_BYTES, Offload, Postponed, is_large, is_long
+from ._walks import LONG_BYTES, Offload, Postponed, Walkable, is_large, is_long
 from .snapshots._restoring import defines
-
-if TYPE_CHECKING:
-    from ._applier import Applier
 
 SLICE_SECONDS: Final = 0.05
 """A slice on the event loop ends after this time. A worker thread delivers its results after this
@@ -45,6 +43,22 @@ _new: Final = tuple.__new__
 """Creates a named tuple in half the time of calling its class."""
 
 
+class _Applier(Protocol):
+    """What running an entry needs of `Applier`, which documents the members."""
+
+    level: int
+    uses: int
+
+    @property
+    def numbers(self) -> Numbering: ...
+
+    @property
+    def walk(self) -> Offload | None: ...
+
+    @property
+    def walkable(self) -> Walkable | None: ...
+
+
 class EntryRunner:
     """Runs the entries of one replica, in the thread of commands."""
 
@@ -54,7 +68,7 @@ class EntryRunner:
     )
 
     def __init__(
-        self, applier: Applier, key: GroupKey, machine: StateMachine, codec: Codec, host: Host
+        self, applier: _Applier, key: GroupKey, machine: StateMachine, codec: Codec, host: Host
     ) -> None:
         self._applier, self._key, self._host, self._node_id = applier, key, host, host.node_id
         self._machine, self._codec = machine, codec

@@ -23,7 +23,6 @@ from ._scheduler import GroupScheduler
 
 if TYPE_CHECKING:
     from ._replay import ReplayRecorder
-    from ._tracing import Tracing
 
 _SHARE: Final = 100
 """After a comparison, a node pauses for this multiple of its cost."""
@@ -155,10 +154,6 @@ class Host(Protocol):
 
     @property
     def announcer(self) -> Announcer: ...
-
-    @property
-    def tracing(self) -> Tracing | None:
-        """Creates spans for requests, or None if tracing is off."""
 
     @property
     def forward_timeout(self) -> float:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple, Self
+from typing import Final, NamedTuple, Protocol, Self
 from weakref import WeakSet
 
 import attrs
@@ -33,9 +33,6 @@ from ..observe import Observable
 from ..sessions import LoopGuard, Proposals
 from ._applier import Applier
 from ._context import Shared
-
-if TYPE_CHECKING:
-    from ._driver import Driver
 
 KEPT_MAX: Final = 256
 """The number of changes buffered per reader. A slower reader loses the oldest, which shows as a gap
@@ -103,10 +100,21 @@ def _is_worth_waking(known: _Known) -> bool:
     return known.has_stopped or known.believed is not None
 
 
+class _Replica(Protocol):
+    """What `Leadership` needs of `Components`, which documents the members."""
+
+    @property
+    def applier(self) -> Applier: ...
+
+    def can_be_asked(self, leader: NodeId) -> bool: ...
+    def stopped_error(self) -> GroupStoppedError: ...
+    def why_members_stopped(self) -> str | None: ...
+
+
 class Leadership:
     """Tracks the leader for one replica, and wakes callers that wait for one."""
 
-    def __init__(self, present: RoleChange, driver: Driver) -> None:
+    def __init__(self, present: RoleChange, replica: _Replica) -> None:
         # This and `_readers` take 3 KiB, so they are created on demand.
         self._known: Observable[_Known] | None = None  # set while callers wait
         self.leader: NodeId | None = None
@@ -115,7 +123,7 @@ class Leadership:
         """The number of callers waiting for a leader."""
         self.next_retry: Millis = NEVER
         """When `Retries` next needs a step, or NEVER."""
-        self._driver = driver
+        self._replica = replica
         self.present = LeaderChange(0, present.role, present.term, present.leader)
         """The core's latest report. Each change creates a new object, so compare by identity."""
         self._readers: WeakSet[Changes] | tuple[()] = ()
@@ -125,15 +133,15 @@ class Leadership:
     def believed(self) -> NodeId | None:
         """The leader if it is reachable, otherwise None."""
         leader = self.leader
-        return leader if leader is not None and self._driver.can_be_asked(leader) else None
+        return leader if leader is not None and self._replica.can_be_asked(leader) else None
 
     def stopped_error(self) -> GroupStoppedError:
         """Return the error for a call made after the replica has stopped."""
-        return self._driver.stopped_error()
+        return self._replica.stopped_error()
 
     def why_members_stopped(self) -> str | None:
-        """See `Driver.why_members_stopped`."""
-        return self._driver.why_members_stopped()
+        """See `Components.why_members_stopped`."""
+        return self._replica.why_members_stopped()
 
     def refute(self, asked: LeaderChange) -> None:
         """Forget the leader of `asked`, which has denied being the leader. No other node can lead
@@ -193,7 +201,7 @@ class Leadership:
             reader.put(self.present)
         if self.waiting:
             self.poll()
-        if change.leader is None and (parking := self._driver.applier.parking) is not None:
+        if change.leader is None and (parking := self._replica.applier.parking) is not None:
             parking.wake_all(has_changed=False)  # their callers may find a better replica
 
     def stop(self) -> None:

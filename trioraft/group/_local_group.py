@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import Any, Final, Protocol, TypeVar, cast
 
 from .._errors import (
     BusyError,
@@ -23,13 +23,17 @@ from ._object import HostedObject, hosted_object
 from ._parking import ROUND_SECONDS, Attempt, Parking
 from ._requests import ReadLevel
 
-if TYPE_CHECKING:
-    from ._group import RaftGroup
-
 T = TypeVar("T")
 logger = logging.getLogger("trioraft.node")
 
 QUIET: Final = "trioraft_quiet"
+
+
+class ReadableGroup(Protocol):
+    """What `LocalGroup` needs of `RaftGroup`."""
+
+    async def read(self, query: Any, *, level: ReadLevel) -> Any: ...
+    async def wait_applied(self, index: Index) -> Index: ...
 
 
 class LocalGroup:
@@ -37,7 +41,7 @@ class LocalGroup:
 
     __slots__ = ("_driver", "_group", "_object", "loop_guard")
 
-    def __init__(self, group: RaftGroup, driver: Driver, guard: LoopGuard) -> None:
+    def __init__(self, group: ReadableGroup, driver: Driver, guard: LoopGuard) -> None:
         self._group, self._driver = group, driver
         # Any other state machine ignores its `LocalGroup`.
         self._object = cast(HostedObject, hosted_object(driver.machine))

@@ -16,11 +16,13 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from .._types import GroupId, Millis
+from ..core import Role
+from ._context import Shared
 from ._host import DeliveryError
 from ._object import HostedObject, Pending, PendingChannel, PendingLock, hosted_object
 
 if TYPE_CHECKING:
-    from ._driver import Driver
+    from ._driver import Components
 
 STUCK_SECONDS: Final = 20
 """Twice the time after which a coordinator aborts an undecided transaction."""
@@ -48,27 +50,17 @@ def transaction_id(key: int) -> str:
     return f"{key:016x}"
 
 
-def pending_of(driver: Driver) -> PendingWatch | None:
-    """Return a replica's up-to-date watch, or None if its state machine has no exchange."""
-    hosted = hosted_object(driver.machine)
-    if hosted is None or hosted.state.exchange is None or driver.leadership.has_stopped:
-        return None
-    if driver.pending is None:
-        driver.pending = PendingWatch(driver, hosted)
-    driver.pending.refresh()
-    return driver.pending
-
-
 class PendingWatch:
     """The latest summary of one replica, and since when its parts have been unchanged."""
 
     __slots__ = (
-        *("_basis", "_driver", "_errors", "_is_requested", "_read_at", "_seen", "_taken"),
-        *("_object", "summary"),
+        *("_basis", "_errors", "_is_requested", "_read_at", "_seen", "_taken"),
+        *("_applier", "_core", "_host", "_id", "_machine", "_object", "summary"),
     )
 
-    def __init__(self, driver: Driver, hosted: HostedObject) -> None:
-        self._driver, self._object = driver, hosted
+    def __init__(self, shared: Shared, hosted: HostedObject) -> None:
+        self._id, self._machine, self._object = shared.key.group_id, shared.machine, hosted
+        self._core, self._applier, self._host = shared.core, shared.applier, shared.host
         self.summary = Pending(0, None, 0, (), None, 0, {}, 0, ())
         self._errors: Mapping[str, DeliveryError] = {}
         self._basis: object = None
@@ -80,17 +72,16 @@ class PendingWatch:
 
     def refresh(self) -> None:
         """Update the summary. While a worker thread runs commands, the next call gets it."""
-        driver = self._driver
-        applier, now = driver.applier, driver.host.now()
-        self._errors = driver.host.delivery_errors(driver.id)
+        applier, now = self._applier, self._host.now()
+        self._errors = self._host.delivery_errors(self._id)
         keys = sorted(self._errors, key=lambda key: not self._errors[key].is_stopped)
         if (taken := self._taken) is not None:
             self._taken, self._is_requested = None, False
             if taken[1] > self._read_at:
                 self._adopt(*taken, basis=None)
-        basis = applier.applied_index, driver.core.snapshot, keys
+        basis = applier.applied_index, self._core.snapshot, keys
         if not applier.is_idle:
-            if (driver.machine.blocking or applier.walk) and not self._is_requested:
+            if (self._machine.blocking or applier.walk) and not self._is_requested:
                 self._is_requested = True
                 applier.views.request(int, partial(self._take, keys, now))
         elif basis == self._basis:
@@ -106,7 +97,7 @@ class PendingWatch:
         if summary is not None:
             self.summary, self._read_at, self._basis = summary, read_at, basis
             parts = (summary.first_timer, summary.lock, *map(_head, summary.channels))
-            now = self._driver.host.now()
+            now = self._host.now()
             self._seen = {part: self._seen.get(part, now) for part in parts if part is not None}
 
     def _unchanged(self, part: Hashable) -> float:
@@ -116,7 +107,7 @@ class PendingWatch:
         return self._unchanged(part) >= STUCK_SECONDS
 
     def _age(self, time: float) -> float:
-        now = self._driver.core.next_time(self._driver.host.now())
+        now = self._core.next_time(self._host.now())
         return max(0.0, round(now / 1000 - time, 3))
 
     @property
@@ -156,7 +147,7 @@ class PendingWatch:
         lock = self.summary.lock
         if lock is None or not self._is_stuck(lock):
             return None
-        what = "vote" if lock.coordinator == self._driver.id else "decision"
+        what = "vote" if lock.coordinator == self._id else "decision"
         return (
             f"transaction {transaction_id(lock.key)} has locked the group for"
             f" {max(self.lock_age, self._unchanged(lock)):,.0f} s, and waits for the {what} of"
@@ -194,7 +185,7 @@ class PendingWatch:
                 advice = f"retry or drop them with {self._letters_command()}. Otherwise {advice}"
             yield f"{text}: {advice}"
         # Only the leader knows the log's time, so a follower cannot tell that one is late.
-        is_late = self._driver.is_leader and self.overdue >= STUCK_SECONDS
+        is_late = self._core.role is Role.LEADER and self.overdue >= STUCK_SECONDS
         if is_late and self._is_stuck(summary.first_timer):
             yield (
                 f"the first timer is overdue by {self.overdue:,.0f} s: timers wait while the group"
@@ -203,20 +194,17 @@ class PendingWatch:
 
     def command_problems(self) -> Iterator[str]:
         """Describe the first few commands that pending calls name, and this node's code lacks."""
-        driver = self._driver
         missing = (
             each
             for each in self.summary.commands
-            if driver.host.lacks_command(
-                driver.id if each.target is None else each.target, each.name
-            )
+            if self._host.lacks_command(self._id if each.target is None else each.target, each.name)
         )
         for target, name, kind, calls in islice(missing, _MISSING_SHOWN):
             is_dead = kind == "dead letter"
             owner = "this group" if target is None else self._label(target)
             yield (
                 f"{_counted(calls, kind)} {'name' if calls > 1 else 'names'} the command {name}()"
-                f" of {owner}, which the code on node {driver.host.node_id} lacks"
+                f" of {owner}, which the code on node {self._host.node_id} lacks"
                 + (
                     f": add it and retry, or drop, with {self._letters_command()}"
                     if is_dead
@@ -235,11 +223,11 @@ class PendingWatch:
             )
 
     def _letters_command(self) -> str:
-        name = self._driver.host.name_of(self._driver.id) or ""
-        return f"`trioraft dead-letters {name if _WORD.fullmatch(name) else self._driver.id}`"
+        name = self._host.name_of(self._id) or ""
+        return f"`trioraft dead-letters {name if _WORD.fullmatch(name) else self._id}`"
 
     def _label(self, group: GroupId | str) -> str:
-        name = group if isinstance(group, str) else self._driver.host.name_of(group)
+        name = group if isinstance(group, str) else self._host.name_of(group)
         return f"group {name or group!r}"
 
     # --- the report -------------------------------------------------------------------------------
@@ -262,7 +250,7 @@ class PendingWatch:
             "dead_letters": summary.dead_letters,
             "dropped": summary.dropped,
             "unavailable": [
-                {"group": group, "name": self._driver.host.name_of(group), "age": self._age(since)}
+                {"group": group, "name": self._host.name_of(group), "age": self._age(since)}
                 for group, since in summary.unavailable
             ],
         }
@@ -272,7 +260,7 @@ class PendingWatch:
         return {
             "key": channel.key,
             "target": target,
-            "name": target if isinstance(target, str) else self._driver.host.name_of(target),
+            "name": target if isinstance(target, str) else self._host.name_of(target),
             "is_internal": channel.is_internal,
             "messages": channel.messages,
             "age": self._age(channel.since),
@@ -285,11 +273,11 @@ class PendingWatch:
         return {
             "transaction": transaction_id(lock.key),
             "coordinator": lock.coordinator,
-            "waits_for": "vote" if lock.coordinator == self._driver.id else "decision",
+            "waits_for": "vote" if lock.coordinator == self._id else "decision",
             "group": lock.awaited,
-            "name": self._driver.host.name_of(lock.awaited),
+            "name": self._host.name_of(lock.awaited),
             "age": self.lock_age,
-            "error": self._driver.host.lock_error(self._driver.id),
+            "error": self._host.lock_error(self._id),
             "is_stuck": self._is_stuck(lock),
         }
 
@@ -301,3 +289,14 @@ def _counted(count: int, what: str) -> str:
 def _head(channel: PendingChannel) -> Hashable:
     """Return what changes when a message is delivered, but not when one is sent."""
     return channel.key, channel.birth, channel.confirmed
+
+
+def pending_of(replica: Components) -> PendingWatch | None:
+    """Return a replica's up-to-date watch, or None if its state machine has no exchange."""
+    hosted = hosted_object(replica.machine)
+    if hosted is None or hosted.state.exchange is None or replica.leadership.has_stopped:
+        return None
+    if replica.pending is None:
+        replica.pending = PendingWatch(replica._shared, hosted)
+    replica.pending.refresh()
+    return replica.pending

@@ -22,7 +22,7 @@ from ._leadership import why_not_applied
 from ._pending import pending_of
 
 if TYPE_CHECKING:
-    from ._driver import Driver
+    from ._driver import Components
 
 QUOTA_WARNING_PERCENT: Final = 80
 
@@ -100,16 +100,16 @@ _AVAILABLE = {
 }
 
 
-def find_trouble(driver: Driver, now: Millis) -> Trouble | None:
+def find_trouble(replica: Components, now: Millis) -> Trouble | None:
     """Return the most severe problem that this replica knows of, or None."""
-    core, timeout = driver.core, driver.core.timing.election_timeout
-    if driver.leadership.has_stopped:
+    core, timeout = replica.core, replica.core.timing.election_timeout
+    if replica.leadership.has_stopped:
         return Trouble.STOPPED
     if core.is_out:
         return Trouble.NO_MEMBER
-    if driver.applier.halted is not None:
+    if replica.applier.halted is not None:
         return Trouble.DIFFERS
-    if driver.leadership.believed is None:
+    if replica.leadership.believed is None:
         return Trouble.NO_LEADER
     if core.role is Role.LEADER:
         if not core.has_space or not core.is_own_disk_moving(now):
@@ -119,39 +119,39 @@ def find_trouble(driver: Driver, now: Millis) -> Trouble | None:
         if index <= core.log.last_index and age_of(core, index, now) >= timeout:
             return Trouble.NOT_COMMITTED
     # A slow snapshot restore is not a problem on a follower.
-    is_needed = core.role is Role.LEADER or not driver.applier.is_restoring
-    if is_needed and driver.backlog.delay * 1000 >= timeout:
+    is_needed = core.role is Role.LEADER or not replica.applier.is_restoring
+    if is_needed and replica.backlog.delay * 1000 >= timeout:
         return Trouble.MACHINE
-    return Trouble.LOCKED if _why_locked(driver) else _find_degradation(driver, now)
+    return Trouble.LOCKED if _why_locked(replica) else _find_degradation(replica, now)
 
 
-def _why_locked(driver: Driver) -> str | None:
-    watch = pending_of(driver)
+def _why_locked(replica: Components) -> str | None:
+    watch = pending_of(replica)
     return None if watch is None else watch.why_locked()
 
 
-def _find_degradation(driver: Driver, now: Millis) -> Trouble | None:
-    core, agreement = driver.core, driver.agreement_if_created
+def _find_degradation(replica: Components, now: Millis) -> Trouble | None:
+    core, agreement = replica.core, replica.agreement_if_created
     if agreement is not None and (agreement.astray or agreement.disagreement is not None):
         return Trouble.MEMBER_DIFFERS
     if any(core.mismatch_with(node_id, now) is not None for node_id in core.mismatches):
         return Trouble.TWO_GROUPS
-    if _why_too_old(driver) is not None:
+    if _why_too_old(replica) is not None:
         return Trouble.MEMBER_BEHIND
     if why_not_changed(core, now) is not None:
         return Trouble.CHANGE_WAITS
     if why_behind(core, now) is not None:
         return Trouble.MEMBER_BEHIND
-    if driver.taker.failure is not None:
+    if replica.taker.failure is not None:
         return Trouble.SNAPSHOT
-    return next((kind for kind, _ in find_warnings(driver)), None)
+    return next((kind for kind, _ in find_warnings(replica)), None)
 
 
-def find_warnings(driver: Driver) -> Iterator[tuple[Trouble, str]]:
+def find_warnings(replica: Components) -> Iterator[tuple[Trouble, str]]:
     """Yield the kind and message of each warning, most severe first. Cheap."""
-    if driver.leadership.has_stopped:
+    if replica.leadership.has_stopped:
         return
-    machine, check = driver.machine, driver.state_check
+    machine, check = replica.machine, replica.state_check
     if check is not None and check.failure is not None:
         text = (
             f"{check.failure}; snapshots and backups of the group fail until a command replaces"
@@ -161,7 +161,7 @@ def find_warnings(driver: Driver) -> Iterator[tuple[Trouble, str]]:
     if check is not None and (check.changed_by or check.changed_near):
         code = check.changed_by or f"{check.changed_near}, or other code outside of a command,"
         text = (
-            f"{code} changed the state on node {driver.core.me.node_id}, but a query must not: the"
+            f"{code} changed the state on node {replica.core.me.node_id}, but a query must not: the"
             " change is not replicated. Make it a command or remove the change, and restart the"
             " node"
         )
@@ -175,7 +175,7 @@ def find_warnings(driver: Driver) -> Iterator[tuple[Trouble, str]]:
                 " that exceed the quota are rejected: store less, or raise it with `trioraft quota`"
             )
             yield Trouble.QUOTA, text
-    if (watch := pending_of(driver)) is not None:
+    if (watch := pending_of(replica)) is not None:
         yield from ((Trouble.DELIVERY, text) for text in watch.delivery_problems())
         yield from ((Trouble.BACKLOG, text) for text in watch.backlog_problems())
         yield from ((Trouble.MISSING_COMMAND, text) for text in watch.command_problems())
@@ -185,18 +185,18 @@ def find_warnings(driver: Driver) -> Iterator[tuple[Trouble, str]]:
         yield from ((Trouble.DEAD_LETTERS, text) for text in watch.letter_problems())
 
 
-def _why_too_old(driver: Driver) -> str | None:
-    levels = driver.requests.levels
-    rejection = None if levels is None else levels.rejection(driver.core.configuration.members())
-    return _why_code_too_old(driver) if rejection is None else str(rejection)
+def _why_too_old(replica: Components) -> str | None:
+    levels = replica.requests.levels
+    rejection = None if levels is None else levels.rejection(replica.core.configuration.members())
+    return _why_code_too_old(replica) if rejection is None else str(rejection)
 
 
-def _why_code_too_old(driver: Driver) -> str | None:
+def _why_code_too_old(replica: Components) -> str | None:
     """On the leader, name the live members whose application code cannot apply the log."""
-    core, now = driver.core, driver.host.now()
+    core, now = replica.core, replica.host.now()
     if core.role is not Role.LEADER:
         return None
-    older = driver.host.with_older_code(driver.id, core.configuration.members())
+    older = replica.host.with_older_code(replica.id, core.configuration.members())
     older = sorted(each for each in older if now < core.live_until(each))
     if not older:
         return None
@@ -206,35 +206,35 @@ def _why_code_too_old(driver: Driver) -> str | None:
     )
 
 
-def explain(driver: Driver, trouble: Trouble, now: Millis) -> str:
+def explain(replica: Components, trouble: Trouble, now: Millis) -> str:
     """Return one sentence that describes a problem and its remedy."""
-    core, agreement = driver.core, driver.agreement_if_created
+    core, agreement = replica.core, replica.agreement_if_created
     text: str | None = None
     match trouble:
         case Trouble.STOPPED:
-            text = _why_stopped(driver)
+            text = _why_stopped(replica)
         case Trouble.NO_LEADER | Trouble.NOT_COMMITTED | Trouble.MEMBER_BEHIND if (
-            driver.stopped_members
+            replica.stopped_members
         ):
-            text = driver.why_members_stopped()
+            text = replica.why_members_stopped()
         case Trouble.DIFFERS:
-            text = str(driver.applier.halted)
+            text = str(replica.applier.halted)
         case Trouble.NO_MEMBER | Trouble.NO_LEADER:
-            text = driver.patience.why_no_leader()
+            text = replica.patience.why_no_leader()
         case Trouble.DISK | Trouble.NOT_COMMITTED:
             text = why_not_committed(core, core.commit_index + 1, now)
-        case Trouble.MACHINE if driver.applier.is_restoring:
+        case Trouble.MACHINE if replica.applier.is_restoring:
             text = (
                 f"the state machine of node {core.me.node_id} has been restoring a snapshot for"
-                f" {driver.applier.stalled:.1f} s: the group resumes when that is done"
+                f" {replica.applier.stalled:.1f} s: the group resumes when that is done"
             )
-        case Trouble.MACHINE if driver.applier.stalled * 1000 >= core.timing.election_timeout:
+        case Trouble.MACHINE if replica.applier.stalled * 1000 >= core.timing.election_timeout:
             text = (
-                f"{why_not_applied(core, driver.applier)}, for {driver.applier.stalled:.1f} s:"
+                f"{why_not_applied(core, replica.applier)}, for {replica.applier.stalled:.1f} s:"
                 " find out what is blocking it"
             )
         case Trouble.MACHINE:
-            text = f"{driver.backlog.describe()}: reduce the request rate"
+            text = f"{replica.backlog.describe()}: reduce the request rate"
         case Trouble.MEMBER_DIFFERS if agreement is not None:
             found = agreement.disagreement or next(iter(agreement.astray.values()), None)
             text = None if found is None else str(found)
@@ -244,25 +244,25 @@ def explain(driver: Driver, trouble: Trouble, now: Millis) -> str:
         case Trouble.CHANGE_WAITS:
             text = f"a membership change is stalled: {why_not_changed(core, now)}"
         case Trouble.MEMBER_BEHIND:
-            text = _why_too_old(driver) or why_behind(core, now)
-        case Trouble.SNAPSHOT if driver.taker.failure is not None:
+            text = _why_too_old(replica) or why_behind(core, now)
+        case Trouble.SNAPSHOT if replica.taker.failure is not None:
             text = (
                 "a snapshot failed, so the log is not compacted:"
-                f" {explain_error(driver.taker.failure)}"
+                f" {explain_error(replica.taker.failure)}"
             )
         case _:
-            found_kinds = ((Trouble.LOCKED, _why_locked(driver)), *find_warnings(driver))
+            found_kinds = ((Trouble.LOCKED, _why_locked(replica)), *find_warnings(replica))
             text = next((text for kind, text in found_kinds if kind is trouble), None)
     return text or "it has just recovered"
 
 
-def _why_stopped(driver: Driver) -> str:
-    if driver.failure is None:
+def _why_stopped(replica: Components) -> str:
+    if replica.failure is None:
         return (
             "it has stopped because this node is shutting down or has removed it: use another node"
         )
-    text = f"{driver.stopped_error()}; remove the cause, and restart the node"
-    if isinstance(driver.failure, StateMachineError):
+    text = f"{replica.stopped_error()}; remove the cause, and restart the node"
+    if isinstance(replica.failure, StateMachineError):
         return (
             f"{text}. The entry stays in the log: if other replicas stopped at it too, fix the"
             " code on all nodes"

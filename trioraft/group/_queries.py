@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Callable, Iterable
 from functools import partial
 from time import perf_counter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 import outcome
 import trio
@@ -29,14 +29,13 @@ from ..sessions import (
     Answer,
     Question,
     Questions,
+    Token,
 )
+from ._host import ApplyThreads
 from ._nursery import Nursery
 from ._object import Database
-from ._walks import Postponed
+from ._walks import Offload, Postponed
 from .snapshots._restoring import defines
-
-if TYPE_CHECKING:
-    from ._applier import Applier
 
 QUERY_THREADS: Final = 4
 """The maximum number of threads that run `query_stored` for one state machine."""
@@ -54,6 +53,31 @@ class LocalQuestion(list[Any]):
     __slots__ = ()
 
 
+class _Applier(Protocol):
+    """What queries need of `Applier`, which documents the members. They change only `uses`."""
+
+    applied_index: Index
+    closed_error: Exception | None
+    halted: Exception | None
+    is_restoring: bool
+    run_query: Callable[[Any], Any] | None
+    threads: ApplyThreads
+    uses: int
+    walk: Offload | None
+
+    @property
+    def is_idle(self) -> bool: ...
+
+    @property
+    def is_patient(self) -> bool: ...
+
+    def add_waiter(self, index: Index, token: Token) -> None: ...
+    def begin_walk(self) -> Offload: ...
+    def is_closed(self) -> bool: ...
+    def note_slow(self, seconds: float, method: str, argument: Any) -> None: ...
+    def wake(self) -> None: ...
+
+
 class QueryRunner:
     """Runs the queries of one replica. The applier decides when queued ones may run."""
 
@@ -68,7 +92,7 @@ class QueryRunner:
         "reads_stored",
     )
 
-    def __init__(self, applier: Applier, machine: StateMachine) -> None:
+    def __init__(self, applier: _Applier, machine: StateMachine) -> None:
         self._applier, self._machine = applier, machine
         self.questions = _NO_QUESTIONS
         """Queries that are queued or running in a thread."""

@@ -14,18 +14,17 @@ from __future__ import annotations
 import math
 import time
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from .._errors import VersionError, class_of
 from .._machine import ApplyContext, StateMachine
-from .._types import NOTHING, EntryId, Index
-from ..core import Durable
+from .._types import NOTHING, EntryId, GroupKey, Index
+from ..core import Durable, Raft
 from ..observe import Announcer
 from .snapshots._restoring import defines
 
 if TYPE_CHECKING:
     from ..storage import ReplayFile, Run
-    from ._driver import Driver
 
 
 def replays_user_code(machine: StateMachine) -> bool:
@@ -56,6 +55,19 @@ class ReplayRecorder:
         self.due.clear()
 
 
+class _Applier(Protocol):
+    """What the check reads of `Applier`."""
+
+    @property
+    def applied_index(self) -> Index: ...
+
+    @property
+    def halted(self) -> Exception | None: ...
+
+    @property
+    def is_restoring(self) -> bool: ...
+
+
 class ReplayCheck:
     """Compares one replica's runs of method bodies with its record, and extends the record.
 
@@ -63,13 +75,21 @@ class ReplayCheck:
     """
 
     __slots__ = (
-        *("_changes", "_checked", "_driver", "_is_whole_due", "_last", "_number", "_record"),
-        *("_recorder", "_started_at"),
+        *("_changes", "_checked", "_core", "_is_whole_due", "_last", "_number", "_record"),
+        *("_applier", "_machine", "_recorder", "_started_at"),
     )
 
-    def __init__(self, recorder: ReplayRecorder, driver: Driver, durable: Durable) -> None:
-        self._recorder, self._driver = recorder, driver
-        self._record = recorder.file.open_record(driver.key, durable)
+    def __init__(
+        self,
+        recorder: ReplayRecorder,
+        key: GroupKey,
+        machine: StateMachine,
+        core: Raft,
+        applier: _Applier,
+        durable: Durable,
+    ) -> None:
+        self._recorder, self._machine, self._core, self._applier = recorder, machine, core, applier
+        self._record = recorder.file.open_record(key, durable)
         self._checked = self._record.through
         self._started_at, self._is_whole_due = durable.snapshot.index, True
         # The runs, in order, that did not end as the record implies, and whether each raised.
@@ -104,7 +124,7 @@ class ReplayCheck:
 
     def _judge(self, index: Index, at: ApplyContext, method: str, error: Exception | None) -> None:
         # The library's bodies for upgrade entries are not methods.
-        name = method if "." in method else f"{type(self._driver.machine).__name__}.upgrade"
+        name = method if "." in method else f"{type(self._machine).__name__}.upgrade"
         text = f"{name}() " + (
             f"raised when this replica first applied index {index}, but succeeds in the replay"
             if error is None
@@ -142,14 +162,14 @@ class ReplayCheck:
 
     def close(self) -> None:
         """Record the last applied entries, unless the replica has diverged."""
-        if self._driver.applier.halted is not None:
+        if self._applier.halted is not None:
             self.restart(NOTHING)
         elif (self._last > self._record.through or self._changes) and (item := self.take_item()):
             self._recorder.file.append(item)
 
     def take_item(self) -> bytes:
         """Extend the record to the applied index, and return the change for the file."""
-        record, applier = self._record, self._driver.applier
+        record, applier = self._record, self._applier
         applied, added = applier.applied_index, []
         if applier.is_restoring or applier.halted is not None:
             return b""
@@ -166,7 +186,7 @@ class ReplayCheck:
                 self._is_whole_due = True
         del self._changes[:count]
         if applied > record.through:
-            record.through, record.term = applied, self._driver.core.term_at(applied)
+            record.through, record.term = applied, self._core.term_at(applied)
         elif not count:
             return b""
         is_whole, self._is_whole_due = self._is_whole_due, False

@@ -20,17 +20,19 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import trio
 
 from .._errors import GroupStoppedError, explain
+from .._machine import StateMachine
 from .._types import EntryId, Index
+from ..core import Raft
 from ..wire import SNAPSHOT_RECORD_BYTES_MAX, encode_value
+from ._applier import Applier
+from ._host import Host
 from .snapshots._restoring import GilYielder, run_in_thread
-
-if TYPE_CHECKING:
-    from ._driver import Driver
+from .snapshots._taking import SnapshotTaker
 
 T = TypeVar("T")
 
@@ -99,19 +101,43 @@ class _Queries:
         self.seconds = 0.0
 
 
+class _Replica(Protocol):
+    """What the check needs of `Driver`."""
+
+    @property
+    def applier(self) -> Applier: ...
+
+    @property
+    def core(self) -> Raft: ...
+
+    @property
+    def host(self) -> Host: ...
+
+    @property
+    def machine(self) -> StateMachine: ...
+
+    @property
+    def taker(self) -> SnapshotTaker: ...
+
+    def work_at_next_entry(self) -> None: ...
+
+
+R = TypeVar("R", bound=_Replica)
+
+
 class StateCheck:
     """The findings for one replica, and the input of its next check."""
 
     __slots__ = (
-        *("_baseline", "_checked", "_driver", "_names", "_on_use", "_permits", "_queries"),
+        *("_baseline", "_checked", "_replica", "_names", "_on_use", "_permits", "_queries"),
         *("_seen", "changed_by", "changed_near", "failure", "is_armed", "is_running", "size_class"),
     )
 
     def __init__(
         self,
-        driver: Driver,
+        driver: R,
         names: frozenset[str] | None,
-        on_use: Callable[[Driver], None],
+        on_use: Callable[[R], None],
         permits: threading.Semaphore,
     ) -> None:
         """
@@ -120,7 +146,9 @@ class StateCheck:
             on_use: called at the first use of the state machine after `arm`.
             permits: limits the samples that all groups of the node keep in memory.
         """
-        self._driver, self._names, self._on_use, self._permits = driver, names, on_use, permits
+        self._replica: _Replica = driver
+        self._on_use: Callable[[Any], None] = on_use
+        self._names, self._permits = names, permits
         self._queries: _Queries | None = None
         self._baseline: tuple[_Position, _Hash] | None = None
         self._seen = 0  # `_activity`, when armed
@@ -137,29 +165,29 @@ class StateCheck:
     # --- when a check is due ----------------------------------------------------------------------
 
     def _activity(self) -> int:
-        applier = self._driver.applier
+        applier = self._replica.applier
         return applier.uses + applier.applied_index
 
     def arm(self) -> None:
         """Report the next use."""
         self.is_armed, self._seen = True, self._activity()
-        self._driver.work_at_next_entry()
+        self._replica.work_at_next_entry()
 
     def work(self) -> None:
         """Report a use if there was one. The driver calls this while the check is armed."""
         if self._activity() != self._seen or self._queries is not None:
             self._report_use()
         else:
-            self._driver.work_at_next_entry()
+            self._replica.work_at_next_entry()
 
     def _report_use(self) -> None:
         self.is_armed = False
-        self._on_use(self._driver)
+        self._on_use(self._replica)
 
     @property
     def is_due(self) -> bool:
         """Whether a command or an examined query has run since the last check."""
-        applier, (uses, applied_bytes) = self._driver.applier, self._checked
+        applier, (uses, applied_bytes) = self._replica.applier, self._checked
         # Restoring a snapshot applies no bytes, but may have cleared the failure.
         has_changed = applier.applied_bytes != applied_bytes or self.failure is not None
         return self._names is not None and (
@@ -177,7 +205,7 @@ class StateCheck:
 
     def query(self, query: Any) -> Any:
         """Call `StateMachine.query`, and sample the call if the limits allow."""
-        machine, applier = self._driver.machine, self._driver.applier
+        machine, applier = self._replica.machine, self._replica.applier
         name = query[0] if isinstance(query, list) and query else None
         if type(name) is not str or self._names is None or name not in self._names:
             return machine.query(query)
@@ -209,12 +237,12 @@ class StateCheck:
             queries.samples.append(sample)
 
     def _position(self) -> _Position:
-        return self._driver.applier.applied_index, self._driver.core.snapshot
+        return self._replica.applier.applied_index, self._replica.core.snapshot
 
     def _take_view(self, queries: _Queries) -> _View:
         began = time.thread_time()
         try:
-            return self._driver.machine.snapshot()
+            return self._replica.machine.snapshot()
         except (KeyboardInterrupt, trio.Cancelled):
             raise  # these concern the whole program
         except BaseException as error:  # noqa: BLE001  # user code: the error is the finding
@@ -232,7 +260,7 @@ class StateCheck:
         queries.samples = []
 
     def _begin(self) -> tuple[_Position, _View, _Queries]:
-        applier, queries = self._driver.applier, self._take_queries()
+        applier, queries = self._replica.applier, self._take_queries()
         self._checked = applier.uses, applier.applied_bytes
         return self._position(), self._take_view(queries), queries
 
@@ -243,7 +271,7 @@ class StateCheck:
 
         If the state has outgrown its size class, it moves to the next class and stays due.
         """
-        encoder, queries = _Encoder(self._driver.host.apply_threads.patience), _Queries()
+        encoder, queries = _Encoder(self._replica.host.apply_threads.patience), _Queries()
         try:
             position, view, queries = await self._between_commands(self._begin)
             (found,) = await encoder.hash([view], SIZE_CLASSES[self.size_class].bytes_max)
@@ -264,7 +292,7 @@ class StateCheck:
         return encoder.seconds + _LOOP_WEIGHT * queries.seconds
 
     async def _between_commands(self, read: Callable[[], T]) -> T:
-        applier = self._driver.applier
+        applier = self._replica.applier
         request = applier.views.request(lambda _index: None, read, copies=True)
         try:
             result: T = (await request.waiter.wait())[1]
@@ -278,7 +306,7 @@ class StateCheck:
             return
         self.failure = None
         self.size_class = sum(found.size > limits.bytes_max for limits in SIZE_CLASSES)
-        self._driver.taker.retry()
+        self._replica.taker.retry()
 
     def _compare(
         self, queries: _Queries, hashes: list[_Hash], position: _Position, found: _Hash
@@ -301,7 +329,7 @@ class StateCheck:
         return changed_by, suspects if has_changed and suspects else None
 
     def _name(self, query: str) -> str:
-        return self._driver.machine._trioraft_code("query", [query, {}])
+        return self._replica.machine._trioraft_code("query", [query, {}])
 
     async def _is_repeatable(self, encoder: _Encoder, queries: _Queries) -> bool:
         """Whether two views of the same state are equal. A custom `save` might add a timestamp."""

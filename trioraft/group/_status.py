@@ -31,7 +31,7 @@ from ._walks import LONG_BYTES
 
 if TYPE_CHECKING:
     from ..storage import LogStorage
-    from ._driver import Driver
+    from ._driver import Components
 
 
 @attrs.frozen(kw_only=True)
@@ -140,15 +140,15 @@ class GroupStatus:
     """
 
 
-def describe(driver: Driver, explanation: str | None) -> GroupStatus:
+def describe(replica: Components, explanation: str | None) -> GroupStatus:
     """Collect the status from the replica's components."""
-    key, core, taker = driver.key, driver.core.status(), driver.taker
+    key, core, taker = replica.key, replica.core.status(), replica.taker
     backlog, agreement, retries = (
-        driver.backlog,
-        driver.agreement_if_created,
-        driver.retries_if_created,
+        replica.backlog,
+        replica.agreement_if_created,
+        replica.retries_if_created,
     )
-    configuration, watch = core.configuration, pending_of(driver)
+    configuration, watch = core.configuration, pending_of(replica)
     return GroupStatus(
         group_id=key.group_id,
         incarnation=key.incarnation,
@@ -168,15 +168,15 @@ def describe(driver: Driver, explanation: str | None) -> GroupStatus:
         last_index=core.last.index,
         persisted_index=core.persisted_index,
         commit_index=core.commit_index,
-        applied_index=driver.applier.applied_index,
+        applied_index=replica.applier.applied_index,
         match=core.match,
         applied=core.applied,
-        feature_level=driver.applier.level,
-        waiting=len(driver.proposals),
+        feature_level=replica.applier.level,
+        waiting=len(replica.proposals),
         held=backlog.held,
         delay=backlog.delay,
         calls=0 if retries is None else retries.calls,
-        parked=len(driver.applier.parking or ()),
+        parked=len(replica.applier.parking or ()),
         calls_wait_for="" if retries is None else retries.reason,
         memory_bytes=core.memory_bytes,
         snapshot=core.snapshot,
@@ -185,9 +185,9 @@ def describe(driver: Driver, explanation: str | None) -> GroupStatus:
         astray={} if agreement is None else dict(agreement.astray),
         disagreement=None if agreement is None else agreement.disagreement,
         mismatches=core.mismatches,
-        failure=driver.failure,
+        failure=replica.failure,
         explanation=explanation,
-        warnings=tuple(text for _, text in find_warnings(driver)),
+        warnings=tuple(text for _, text in find_warnings(replica)),
         pending=None if watch is None else watch.report(),
     )
 

@@ -6,9 +6,9 @@ entries up to one applied index.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from time import perf_counter
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import attrs
 import outcome
@@ -19,11 +19,10 @@ from .._types import NEVER, Index
 from ..sessions import (
     Waiter,
 )
-from ._nursery import Nursery
+from ._numbering import Numbering
+from ._nursery import Nursery, Work
+from ._walks import Offload, Walkable
 from .snapshots._restoring import PrefixedView, as_exception, digest_with
-
-if TYPE_CHECKING:
-    from ._applier import Applier
 
 T = TypeVar("T")
 
@@ -46,12 +45,40 @@ class ViewRequest:
     """Receives the results of `describe` and `read`, or the error that either raised."""
 
 
+class _Applier(Protocol):
+    """What views need of `Applier`, which documents the members."""
+
+    @property
+    def applied_index(self) -> Index: ...
+
+    @property
+    def closed_error(self) -> Exception | None: ...
+
+    @property
+    def is_idle(self) -> bool: ...
+
+    @property
+    def numbers(self) -> Numbering: ...
+
+    @property
+    def walkable(self) -> Walkable | None: ...
+
+    def begin_walk(self) -> Offload: ...
+    def start_exclusive(self, nursery: Nursery, name: str, work: Work, *arguments: Any) -> None: ...
+    def end_exclusive(self) -> None: ...
+    async def in_thread(self, code: Callable[[], T]) -> T | None: ...
+    def is_closed(self) -> bool: ...
+    def note_slow(self, seconds: float, method: str, argument: Any) -> None: ...
+    def session_records(self) -> Iterator[Any]: ...
+    def wake(self) -> None: ...
+
+
 class Views:
     """The view requests of one replica. The applier calls `serve` between batches."""
 
     __slots__ = ("_applier", "_machine", "pending")
 
-    def __init__(self, applier: Applier, machine: StateMachine) -> None:
+    def __init__(self, applier: _Applier, machine: StateMachine) -> None:
         self._applier, self._machine = applier, machine
         self.pending: tuple[ViewRequest, ...] = ()
 

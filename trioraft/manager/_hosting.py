@@ -57,7 +57,7 @@ class Hosting:
         self._storage, self._versions = given.storage, versions
         self._payload_bytes_max = given.transport.payload_bytes_max
         self._allowed_before = records.find(given.node_id).entry_bytes_max
-        self._machine_factory = given.machine_factory
+        self._machine_factory, self._tracing = given.machine_factory, given.tracing
         self.classes: Final = classes_of(given.placement)
         """The classes of named groups, by name."""
         self._previewed: dict[GroupId, StateMachine] = {}
@@ -411,7 +411,15 @@ class Hosting:
         if self._host is None or self._nursery is None or self.is_stopping or found.record is None:
             raise GroupStoppedError(found.group_id)
         log = self._storage.get_log_storage(found.group_id)
-        driver = Driver(found.record, found.durable, machine, log, config=config, host=self._host)
+        driver = Driver(
+            found.record,
+            found.durable,
+            machine,
+            log,
+            config=config,
+            host=self._host,
+            tracing=self._tracing,
+        )
         handle = RaftGroup(driver, self._guard)
         join_group(machine, LocalGroup(handle, driver, self._guard))
         self._versions.add(type(machine))
