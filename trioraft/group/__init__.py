@@ -50,6 +50,7 @@ from ..sessions import (
     rebuild_error as rebuild_error,
     with_owner as with_owner,
 )
+from ._components import pending_of as pending_of
 from ._driver import Driver as Driver
 from ._group import RaftGroup as RaftGroup, driver_of as driver_of
 from ._host import (
@@ -70,7 +71,7 @@ from ._object import (
     PendingLock as PendingLock,
 )
 from ._parking import ROUND_SECONDS as ROUND_SECONDS, Condition as Condition, Parking as Parking
-from ._pending import PendingWatch as PendingWatch, pending_of as pending_of
+from ._pending import PendingWatch as PendingWatch
 from ._problems import Trouble as Trouble, find_warnings as find_warnings
 from ._queries import LocalQuestion as LocalQuestion
 from ._replay import (

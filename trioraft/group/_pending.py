@@ -13,16 +13,13 @@ import re
 from collections.abc import Collection, Hashable, Iterator, Mapping
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from .._types import GroupId, Millis
 from ..core import Role
 from ._context import Shared
 from ._host import DeliveryError
-from ._object import HostedObject, Pending, PendingChannel, PendingLock, hosted_object
-
-if TYPE_CHECKING:
-    from ._driver import Components
+from ._object import HostedObject, Pending, PendingChannel, PendingLock
 
 STUCK_SECONDS: Final = 20
 """Twice the time after which a coordinator aborts an undecided transaction."""
@@ -289,14 +286,3 @@ def _counted(count: int, what: str) -> str:
 def _head(channel: PendingChannel) -> Hashable:
     """Return what changes when a message is delivered, but not when one is sent."""
     return channel.key, channel.birth, channel.confirmed
-
-
-def pending_of(replica: Components) -> PendingWatch | None:
-    """Return a replica's up-to-date watch, or None if its state machine has no exchange."""
-    hosted = hosted_object(replica.machine)
-    if hosted is None or hosted.state.exchange is None or replica.leadership.has_stopped:
-        return None
-    if replica.pending is None:
-        replica.pending = PendingWatch(replica._shared, hosted)
-    replica.pending.refresh()
-    return replica.pending

@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING, Final
 from .._errors import StateMachineError, explain as explain_error, name_nodes
 from .._types import Millis
 from ..core import Role, age_of, why_behind, why_not_changed, why_not_committed
+from ._components import pending_of
 from ._leadership import why_not_applied
-from ._pending import pending_of
 
 if TYPE_CHECKING:
-    from ._driver import Components
+    from ._components import Components
 
 QUOTA_WARNING_PERCENT: Final = 80
 

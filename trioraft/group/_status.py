@@ -24,14 +24,14 @@ from ..observe import ReplicaDiffers, ReplicasDisagree
 from ..sessions import LoopGuard, command_of, decode_batch, is_batch
 from ..wire import boundary_in, original
 from ._applier import Applier
-from ._pending import pending_of
+from ._components import pending_of
 from ._problems import find_warnings
 from ._walk_slots import in_thread
 from ._walks import LONG_BYTES
 
 if TYPE_CHECKING:
     from ..storage import LogStorage
-    from ._driver import Components
+    from ._components import Components
 
 
 @attrs.frozen(kw_only=True)
