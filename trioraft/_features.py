@@ -26,3 +26,61 @@ from typing import Final
 
 FEATURE_LEVEL: Final = 5
 """The highest level that this code supports."""
+
+# --- level 1 --------------------------------------------------------------------------------------
+
+CODE_VERSIONS_LEVEL: Final = 1
+"""A node announces the versions of its classes, and responds to requests for them."""
+OWNERS_LEVEL: Final = 1
+"""Sessions have owners."""
+
+# --- level 2 --------------------------------------------------------------------------------------
+
+TYPED_LEVEL: Final = 2
+"""Typed values in calls, results and snapshots."""
+ZONES_LEVEL: Final = 2
+"""The group directory can be upgraded to `ZONES_VERSION`."""
+
+# --- level 3 --------------------------------------------------------------------------------------
+
+COMMIT_REQUEST_LEVEL: Final = 3
+"""A node understands `CommitRequest`."""
+LINE_LEVEL: Final = 3
+"""Callers of a lock and idle workers of a queue wait in line."""
+MAP_LEVEL: Final = 3
+"""A map has calls with several keys, parked watchers, and a summary of its evicted changes."""
+
+# --- level 4 --------------------------------------------------------------------------------------
+
+EXCHANGE_LEVEL: Final = 4
+"""Timers, messages and transactions."""
+
+# --- level 5 --------------------------------------------------------------------------------------
+
+ABORT_LEVEL: Final = 5
+"""`Step.or_abort`."""
+BATCH_LEVEL: Final = 5
+"""Batches and call numbers."""
+CLOCK_LEVEL: Final = 5
+"""A node accepts a clock in a node heartbeat."""
+EXACT_LEVEL: Final = 5
+"""The copy for a trial includes hidden values."""
+FINISHED_LEVEL: Final = 5
+"""Finished values (see `replicated.values._finished`), and the *external* types: paths, IP
+addresses, secrets and numpy scalars. Below it, annotations are read as if those had no converter,
+so that an entry fails as it did when it was logged, and with the same text.
+"""
+LETTERS_LEVEL: Final = 5
+"""Dead letters, messages that wait for a queue, timers that are due in the past, and unavailable
+participants.
+"""
+QUEUE_CONTROL_LEVEL: Final = 5
+"""`Queue.reject` and `Queue.set_size`."""
+REVOKE_LEVEL: Final = 5
+"""A lock's slot can be revoked, and a release reports that."""
+SIZES_LEVEL: Final = 5
+"""A named group may start without some members, and may get smaller."""
+STRICT_LEVEL: Final = 5
+"""Strict groups."""
+TTL_LEVEL: Final = 5
+"""All replicas of a map report keys that are due, and calls can keep or move a key's expiry."""

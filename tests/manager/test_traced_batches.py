@@ -18,10 +18,11 @@ from tests.client.kit import connect
 from tests.replicated.test_batches import Board, gather
 from tests.replicated.test_shared_reads import LEASES, Pot
 from trioraft import GroupConfig
+from trioraft._features import BATCH_LEVEL
 from trioraft.group import driver_of
 from trioraft.objects import Queue
 from trioraft.replicated import _batches
-from trioraft.sessions._batcher import BATCH_CALLS_MAX, BATCH_LEVEL, encode_queries
+from trioraft.sessions._batcher import BATCH_CALLS_MAX, encode_queries
 from trioraft.wire import RequestKind, encode_value
 
 from .cluster import running_cluster

@@ -24,9 +24,9 @@ from .._errors import (
     UnknownMethodError,
     repr_of,
 )
+from .._features import LETTERS_LEVEL
 from .._types import GroupId
 from ..replicated import LIBRARY_PREFIX, MessageFailure, in_thread_if_long, to_plain_form
-from ..replicated.exchange import LETTERS_LEVEL
 from ..wire import decode_value
 from ._group import RemoteGroup
 from ._pool import ConnectionPool

@@ -35,8 +35,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from .._features import OWNERS_LEVEL as OWNERS_LEVEL
 from ..sessions import (
-    OWNERS_LEVEL as OWNERS_LEVEL,
     LoopGuard as LoopGuard,
     Session as Session,
     Token as Token,

@@ -28,6 +28,7 @@ from .._errors import (
     WireError,
     explain,
 )
+from .._features import COMMIT_REQUEST_LEVEL
 from .._machine import StateMachine
 from .._types import NEVER, EntryId, Index, Member, Millis, NodeId
 from ..core import (
@@ -71,9 +72,6 @@ from ._stepper import Stepper
 if TYPE_CHECKING:
     from ..storage import GroupRecord, LogStorage, SnapshotReader
     from ._tracing import Tracing
-
-COMMIT_REQUEST_LEVEL: Final = 3
-"""The feature level from which a node understands `CommitRequest`."""
 
 MEMORY_STEP: Final = 4096
 """The log's memory use is reported to the node when it changes by this many bytes and by 1/8."""

@@ -13,16 +13,11 @@ import trio
 from .._errors import (
     StateMachineError,
 )
+from .._features import BATCH_LEVEL
 from .._machine import ApplyContext, Codec, StateMachine
 from .._types import GroupKey
 from ..core import Entry, EntryKind
-from ..sessions import (
-    BATCH_LEVEL,
-    Result,
-    SessionTable,
-    StoredSessions,
-    is_batch,
-)
+from ..sessions import Result, SessionTable, StoredSessions, is_batch
 from ..wire import boundary_in, is_of_renumbering, original
 from ._host import Host
 from ._numbering import Numbering

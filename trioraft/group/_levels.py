@@ -20,9 +20,10 @@ from itertools import chain
 from typing import Any
 
 from .._errors import BusyError, ChangeRefusedError, name_nodes
+from .._features import OWNERS_LEVEL
 from .._types import NodeId, Term
 from ..core import EntryKind, Propose, Role
-from ..sessions import OWNERS_LEVEL, encode_level, without_owner
+from ..sessions import encode_level, without_owner
 from ._context import Shared
 
 

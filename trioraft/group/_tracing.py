@@ -20,11 +20,11 @@ from opentelemetry import trace
 from opentelemetry.trace import NonRecordingSpan, Span, SpanContext, Status, StatusCode, TraceFlags
 
 from .._errors import explain
+from .._features import BATCH_LEVEL
 from .._types import EntryId, GroupId, NodeId
 from ..core import Entry
 from ..sessions import (
     BATCH,
-    BATCH_LEVEL,
     Token,
     command_of,
     contexts_of,

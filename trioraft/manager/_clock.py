@@ -19,9 +19,6 @@ from ..core import (
 # the two readings.
 _TRIES = 3
 
-CLOCK_LEVEL: Final = 5
-"""The feature level from which a node accepts a clock in a node heartbeat."""
-
 _JUMP_MIN: Final = 0.1
 """The smallest change of the wall clock that is reported, in seconds."""
 

@@ -32,11 +32,12 @@ from typing import TypeAlias
 import attrs
 
 from .._errors import ConfigError
+from .._features import CLOCK_LEVEL
 from .._types import NEVER, GroupId, GroupKey, Member, Millis, NodeId
 from ..core import Attach, AttachRefused, Committed, Detach, PeerDown, PeerUp, Timing
 from ..observe import Observable, PeerLiveness, SettingDiffers, SlowRoundTrip
 from ..wire import PULSE_LINES_MAX, Pulse, PulseKind, PulseLine, Settings
-from ._clock import CLOCK_LEVEL, NodeClock
+from ._clock import NodeClock
 from ._config import NodeContext
 
 REFUSALS_MAX = 1 << 16

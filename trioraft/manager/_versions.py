@@ -7,7 +7,7 @@ There are two sources:
 - A live member can be asked about one group (`RequestKind.CODE_VERSION`). That is exact, also if
   the class was renamed.
 
-Nodes below `_LEVEL` understand neither, so their versions are unknown.
+Nodes below `CODE_VERSIONS_LEVEL` understand neither, so their versions are unknown.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import Final
 import trio
 
 from .._errors import RaftError
+from .._features import CODE_VERSIONS_LEVEL
 from .._machine import StateMachine
 from .._types import NodeId
 from ..group import Driver
@@ -28,8 +29,6 @@ from ..wire import CLASS_BYTES_MAX, NO_GROUP, ClassVersion, Envelope
 from ._config import NodeContext
 from ._peers import Peers
 from .placement._directory import DIRECTORY_CLASS, Directory
-
-_LEVEL: Final = 1
 
 CLASSES_MAX: Final = 256
 """The maximum number of classes announced and remembered per node."""
@@ -70,7 +69,10 @@ class CodeVersions:
             self._transport.send_vote(peer, [Envelope(NO_GROUP, each) for each in announcements])
 
     def _understands(self, peer: NodeId) -> bool:
-        return min(self._peers.level_of(each) or 0 for each in (peer, self._node_id)) >= _LEVEL
+        return (
+            min(self._peers.level_of(each) or 0 for each in (peer, self._node_id))
+            >= CODE_VERSIONS_LEVEL
+        )
 
     def hear(self, peer: NodeId, announcement: ClassVersion) -> None:
         """Record an announcement of a peer."""

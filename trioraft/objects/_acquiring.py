@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 import trio
 
 from .._errors import OutcomeUnknownError, RaftError, check_seconds, explain
+from .._features import LINE_LEVEL, REVOKE_LEVEL
 from .._tasks import current_caller
 from ._leases import (
     ATTEMPT_SECONDS,
@@ -30,8 +31,7 @@ from ._leases import (
     keep_lease,
     release_lease,
 )
-from ._lines import LINE_LEVEL
-from ._places import EVICTION_FACTOR, REVOKE_LEVEL, _Places
+from ._places import EVICTION_FACTOR, _Places
 
 logger = logging.getLogger("trioraft.client")
 

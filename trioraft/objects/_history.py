@@ -1,9 +1,9 @@
 """The change history of a `Map`: what it retains for watchers, and how they read it.
 
-`Map._changes` holds the recent changes by version, as ``(key, value)``. From `LEVEL` on, each also
-has the index of its log entry, and evicted changes leave a bounded **summary**: key ranges, each
-with the highest version that was evicted from it. Ranges only ever widen, so the summary may report
-a loss that did not happen, but never hides one.
+`Map._changes` holds the recent changes by version, as ``(key, value)``. From `MAP_LEVEL` on, each
+also has the index of its log entry, and evicted changes leave a bounded **summary**: key ranges,
+each with the highest version that was evicted from it. Ranges only ever widen, so the summary may
+report a loss that did not happen, but never hides one.
 
 All of this is replicated state, so the limits below cannot change without a new feature level.
 """
@@ -13,14 +13,12 @@ from __future__ import annotations
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
+from .._features import MAP_LEVEL
 from ..replicated import SortedDict, limits_at, logical_size, weigh
 from ._collections import PAGE_BYTES, PAGE_MAX, ChangesLostError, page_bytes_max
 
 if TYPE_CHECKING:
     from ._map import Map
-
-LEVEL: Final = 3
-"""The feature level of the summary, of parked watchers, and of calls with several keys."""
 
 CHANGES_MAX: Final = 4096
 CHANGES_BYTES_MAX: Final = 4 << 20
@@ -59,7 +57,7 @@ def record(store: Map[Any], key: str, value: Any, index: int) -> int:
         record(store, _GAP, last, index)
     version = store._version = store._version + 1
     index = calls.replica.log_index(index)  # a new watch compares it with the end of the log
-    if calls.state.level >= LEVEL:
+    if calls.state.level >= MAP_LEVEL:
         store._changes[version] = key, value, index
         store._changes_bytes += len(key) + 6 + weigh(value, True)
     else:
@@ -85,7 +83,7 @@ def trim(store: Map[Any], kept: int = 1) -> None:
         key = change[0]
         # A change from a lower feature level may have been added with less weight.
         size = max(0, size - len(key) - 6 - weigh(change[1], is_deep))
-        if level < LEVEL:
+        if level < MAP_LEVEL:
             continue
         summary = store._trioraft_evicted
         if key == _GAP:  # the positions that it skips must stay invalid

@@ -21,11 +21,9 @@ from itertools import islice
 from typing import Any, Final, NamedTuple, TypedDict
 
 from .._errors import ConfigError, check_seconds
+from .._features import LINE_LEVEL
 from ..replicated import Replicated, of_library, query
 from ._leases import LEASE_MAX, check_holder_key
-
-LINE_LEVEL: Final = 3
-"""The feature level from which callers wait in line."""
 
 TICKETS_MAX: Final = 100_000
 """The maximum number of tickets of an object. Further callers wait in no particular order.

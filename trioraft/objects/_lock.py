@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+from .._features import LINE_LEVEL
 from ..replicated import of_library, query
 from ._acquiring import Grant, Lease, acquire_slot, hold_slot
-from ._lines import LINE_LEVEL
 from ._places import PLACES_MAX, _Places
 
 

@@ -28,6 +28,7 @@ from .._errors import (
     check_seconds,
     repr_of,
 )
+from .._features import ABORT_LEVEL, MAP_LEVEL, TTL_LEVEL
 from ..group import ROUND_SECONDS
 from ..replicated import (
     Body,
@@ -62,7 +63,6 @@ from ._history import (
     EXPIRY_TOPIC,
     GAP_TOPIC,
     KEY_TOPIC,
-    LEVEL,
     Summary,
     end_history,
     read_page,
@@ -72,7 +72,7 @@ from ._history import (
 )
 from ._leases import LEASE_MAX, LEASE_MIN, check_holder_key, check_lease
 from ._map_calls import check_values, find_batch, require_level, write_batch
-from ._map_reads import DUE, TTL_LEVEL, estimate, logged_time, seconds_until
+from ._map_reads import DUE, estimate, logged_time, seconds_until
 from ._map_writes import (
     check_batch_room,
     context_of,
@@ -94,9 +94,6 @@ V = TypeVar("V")
 
 EXPIRED_MAX: Final = 50
 """The maximum number of expired keys that one command removes."""
-
-_ABORT_LEVEL: Final = 5
-"""The feature level of `Step.or_abort`."""
 
 
 class Map(WithQuota, Generic[V]):
@@ -320,7 +317,7 @@ class Map(WithQuota, Generic[V]):
         versions, keys = take_items("expected", expected), take_keys("delete", delete)
         return await write_batch(self, "Map.write_if", versions, items, keys, ttl)
 
-    @of_library(LEVEL, is_operation=False)
+    @of_library(MAP_LEVEL, is_operation=False)
     @command
     def _trioraft_write(
         self, expected: dict[str, int], put: dict[str, Any], delete: list[str], ttl: float | None
@@ -443,7 +440,7 @@ class Map(WithQuota, Generic[V]):
 
     # --- the commands behind `Step.or_abort` ------------------------------------------------------
 
-    @of_library(_ABORT_LEVEL, is_operation=False)
+    @of_library(ABORT_LEVEL, is_operation=False)
     @checked(key=check_key_size)
     @command
     def _trioraft_put_or_abort(
@@ -454,14 +451,14 @@ class Map(WithQuota, Generic[V]):
             raise ConditionFailedError(key, version, self._version_of(key))
         return stored
 
-    @of_library(_ABORT_LEVEL, is_operation=False)
+    @of_library(ABORT_LEVEL, is_operation=False)
     @command
     def _trioraft_delete_or_abort(self, key: str, version: int | None = None) -> bool:
         if not Map.delete.body.function(self, key, version):
             raise ConditionFailedError(key, version, self._version_of(key))
         return True
 
-    @of_library(_ABORT_LEVEL, is_operation=False)
+    @of_library(ABORT_LEVEL, is_operation=False)
     @command
     def _trioraft_write_or_abort(
         self, expected: dict[str, int], put: dict[str, Any], delete: list[str], ttl: float | None
@@ -472,7 +469,7 @@ class Map(WithQuota, Generic[V]):
             raise ConditionFailedError(key, expected[key], self._version_of(key))
         return written
 
-    @of_library(_ABORT_LEVEL, is_operation=False)
+    @of_library(ABORT_LEVEL, is_operation=False)
     @command
     def _trioraft_replace_or_abort(self, key: str, value: V, version: int | None = None) -> int:
         stored: int | None = Map.replace.body.function(self, key, value, version)
@@ -480,7 +477,7 @@ class Map(WithQuota, Generic[V]):
             raise ConditionFailedError(key, version, self._version_of(key))
         return stored
 
-    @of_library(_ABORT_LEVEL, is_operation=False)
+    @of_library(ABORT_LEVEL, is_operation=False)
     @command
     def _trioraft_touch_or_abort(
         self, key: str, ttl: float | None, version: int | None = None
@@ -656,7 +653,7 @@ class Map(WithQuota, Generic[V]):
     def _find(self, key: str) -> tuple[tuple[V, int] | None, float]:
         return _map_reads.find(self, logged_time(self), key)
 
-    @of_library(LEVEL, is_operation=False)
+    @of_library(MAP_LEVEL, is_operation=False)
     @query
     def _trioraft_find(self, keys: list[str]) -> tuple[dict[str, tuple[Any, int]], float]:
         return _map_reads.find_many(self, logged_time(self), keys)
@@ -731,7 +728,7 @@ class Map(WithQuota, Generic[V]):
         """
         return *read_page(self, version, prefix), self._version, next_expiry(self)
 
-    @of_library(LEVEL, is_operation=False)
+    @of_library(MAP_LEVEL, is_operation=False)
     @query(level="stale")
     def _trioraft_changes(
         self,
@@ -771,7 +768,7 @@ class Map(WithQuota, Generic[V]):
             timeout=max(left, 0.001) if is_soon else None,  # log time counts milliseconds
         )
 
-    @of_library(LEVEL, is_operation=False)
+    @of_library(MAP_LEVEL, is_operation=False)
     @query
     def _trioraft_version_at(self, version: int, index: int) -> int:
         return version_at(self, version, index)

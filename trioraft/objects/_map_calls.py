@@ -7,10 +7,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from .._errors import WireError
+from .._features import MAP_LEVEL
 from ..group import in_thread
 from ..replicated import are_large
 from ._batches import check_write, name_bad_value, take_keys
-from ._history import LEVEL
 from ._values import Typed, decode_anywhere
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 V = TypeVar("V")
 
 
-async def require_level(store: Map[Any], name: str, level: int = LEVEL) -> None:
+async def require_level(store: Map[Any], name: str, level: int = MAP_LEVEL) -> None:
     """Check the feature level here, so that the error names the public method."""
     calls = store._trioraft
     if calls.state.level < level:

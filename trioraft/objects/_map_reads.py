@@ -19,11 +19,6 @@ from ._collections import PAGE_BYTES, check_key, page_bytes_max, take_page
 if TYPE_CHECKING:
     from ._map import Map
 
-TTL_LEVEL: Final = 5
-"""The feature level at which all replicas report `DUE`, and of the calls that keep or move a key's
-expiry.
-"""
-
 DUE: Final = -math.inf
 """Replaces an expiry time that has passed by the replica's estimate. It is in the past by any
 clock, so callers of earlier releases understand it too.

@@ -35,10 +35,10 @@ from itertools import islice, takewhile
 from typing import Any, ClassVar, Final
 
 from .._errors import check_whole
+from .._features import LINE_LEVEL, REVOKE_LEVEL
 from ..replicated import NotYet, checked, command, of_library, query
 from ._leases import LEASE_MAX, LEASE_MIN, check_holder_key, check_lease, check_text
 from ._lines import (
-    LINE_LEVEL,
     OFFER,
     OVERTAKE,
     SHARED,
@@ -67,9 +67,6 @@ new versions of them.
 PLACES_MAX: Final = 1_000
 EVICTION_FACTOR: Final = 1.25
 """The age of a stamp at which its holder is evicted, as a multiple of the holder's `ttl`."""
-
-REVOKE_LEVEL: Final = 5
-"""The feature level from which a slot can be revoked, and a release reports that."""
 
 _UNCLAIMED: Final = -1
 """The slot number under which `_in_the_way` lists an offer to a waiter in line."""

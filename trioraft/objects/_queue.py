@@ -36,6 +36,7 @@ from .._errors import (
     explain,
     repr_of,
 )
+from .._features import LINE_LEVEL, QUEUE_CONTROL_LEVEL
 from ..replicated import Body, NotYet, SortedDict, checked, command, of_library, query
 from ._collections import take_page
 from ._dispatch import Dispatch, LogClock
@@ -94,12 +95,6 @@ worker would use up the attempts before one with newer code got the job.
 _BACKOFF: Final = 2.0
 _BACKOFF_MAX: Final = 600.0
 """The default delay after the first failed attempt, and its limit, in seconds."""
-
-_LINE_LEVEL: Final = 3
-"""The feature level from which idle workers wait in line."""
-
-_CONTROL_LEVEL: Final = 5
-"""The feature level of `Queue.reject` and `Queue.set_size`."""
 
 _LINE: Final = "trioraft.queue"
 """The topic of that line."""
@@ -261,7 +256,7 @@ class Queue(WithQuota, Generic[V]):
         """
         return self._trioraft_add(body, delay, id) or id
 
-    @of_library(_LINE_LEVEL, is_operation=False)
+    @of_library(LINE_LEVEL, is_operation=False)
     @command
     def put_new(self, body: V, delay: float = 0.0, id: str = "") -> str | None:
         """Like `put`, but return None if nothing was added, because a job with this id is in the
@@ -291,7 +286,7 @@ class Queue(WithQuota, Generic[V]):
         if any(id in ids for ids in known):
             return None
         if (count := len(self._jobs) + len(self._dead)) >= self._size:
-            count = count if self._trioraft.state.level >= _CONTROL_LEVEL else self._size
+            count = count if self._trioraft.state.level >= QUEUE_CONTROL_LEVEL else self._size
             raise QueueFullError(
                 f"the queue has {count} jobs, {len(self._dead)} of them dead letters, and no"
                 " room for more: put the job again later, start more workers, or remove dead"
@@ -362,12 +357,12 @@ class Queue(WithQuota, Generic[V]):
         try:
             return await call()
         except LeaseLostError:
-            has_level = self._trioraft.state.level >= _CONTROL_LEVEL
+            has_level = self._trioraft.state.level >= QUEUE_CONTROL_LEVEL
             if has_level and await self._trioraft_is_rejected(job.id, job.key):
                 return None
             raise
 
-    @of_library(_CONTROL_LEVEL, is_operation=False)
+    @of_library(QUEUE_CONTROL_LEVEL, is_operation=False)
     @query
     def _trioraft_is_rejected(self, id: str, key: int) -> bool:
         return id in self._dead and ~Record(*self._dead[id]).key == key
@@ -403,7 +398,7 @@ class Queue(WithQuota, Generic[V]):
         calls.check("take").loop_guard.check(f"{type(self).__name__}.take")
         # NB: only queries are cancelled at this time. A command might still lease a job.
         until = trio.current_time() + seconds
-        if calls.state.level < _LINE_LEVEL and (
+        if calls.state.level < LINE_LEVEL and (
             taken := await self._trioraft_poll(key, lease, until)
         ):
             return taken
@@ -451,7 +446,7 @@ class Queue(WithQuota, Generic[V]):
             with trio.move_on_at(until) as asking:
                 due = await self._next_due()
                 await group.retry(group.read_barrier)  # refreshes the level
-            if asking.cancelled_caught or calls.state.level >= _LINE_LEVEL:
+            if asking.cancelled_caught or calls.state.level >= LINE_LEVEL:
                 break
             sent = trio.current_time()
             if due is not None and (ahead is None or due <= sent + ahead):
@@ -477,7 +472,7 @@ class Queue(WithQuota, Generic[V]):
             await release_lease(partial(self.put_back, key), lease)  # noqa: ASYNC102  # shielded
             raise
 
-    @of_library(_LINE_LEVEL, is_operation=False)
+    @of_library(LINE_LEVEL, is_operation=False)
     @query
     def _trioraft_wait_due(self) -> None:
         """Wait in line until a job is probably due."""
@@ -488,7 +483,7 @@ class Queue(WithQuota, Generic[V]):
         if clock and (seconds := clock.wait_for(first[1][0])):
             raise NotYet(line=_LINE, timeout=seconds)
 
-    @of_library(_LINE_LEVEL, is_operation=False)
+    @of_library(LINE_LEVEL, is_operation=False)
     @checked(key=check_holder_key, lease=check_lease)
     @command
     def _trioraft_take(self, key: int, lease: float) -> tuple[tuple[str, V, int, int] | None, bool]:
@@ -575,7 +570,7 @@ class Queue(WithQuota, Generic[V]):
         self._plan(id, record, delay)
         return True
 
-    @of_library(_CONTROL_LEVEL, is_operation=False)
+    @of_library(QUEUE_CONTROL_LEVEL, is_operation=False)
     @command
     def reject(self, key: int, reason: str = "") -> None:
         """Make a leased job a dead letter at once, because another attempt would not help. It can
@@ -608,7 +603,7 @@ class Queue(WithQuota, Generic[V]):
 
     # --- operators --------------------------------------------------------------------------------
 
-    @of_library(_CONTROL_LEVEL)
+    @of_library(QUEUE_CONTROL_LEVEL)
     @checked(size=_check_size)
     @command
     def set_size(self, size: int) -> int:

@@ -20,9 +20,9 @@ from types import MethodType
 from typing import Any, ClassVar, Final, TypeVar, cast
 
 from .._errors import WireError, repr_of
+from .._features import FINISHED_LEVEL
 from ..group import in_thread, is_large
 from ..replicated import (
-    FINISHED_LEVEL,
     Calls,
     Command,
     Converter,

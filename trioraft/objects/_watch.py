@@ -1,6 +1,6 @@
 """`Watch`, the caller's side of `Map.watch`.
 
-From `LEVEL` on, each page of changes is one round of a waiting query, `Map._trioraft_changes`.
+From `MAP_LEVEL` on, each page of changes is one round of a waiting query, `Map._trioraft_changes`.
 Below it, the watcher wakes at every log entry and reads.
 """
 
@@ -17,11 +17,11 @@ import outcome
 import trio
 
 from .._errors import ConfigError, NotAllowedError, NotLeaderError, repr_of
+from .._features import MAP_LEVEL
 from ..group import QUIET, LocalGroup, in_thread, is_large
 from ..replicated import LIBRARY_PREFIX, in_thread_if_long, is_waiting, lock_in, open_answer
 from ..replicated.exchange import PREFIX
 from ._collections import Change
-from ._history import LEVEL
 from ._values import Values
 
 if TYPE_CHECKING:
@@ -114,7 +114,7 @@ class Watch(Generic[V]):
         while not self._has_begun:
             await self._with_leader(self._begin)
         while not self._ready:
-            if self._map._trioraft.state.level >= LEVEL:
+            if self._map._trioraft.state.level >= MAP_LEVEL:
                 await self._wait_for_page()
             else:
                 await self._poll()
@@ -157,7 +157,7 @@ class Watch(Generic[V]):
             if not calls.state.level:
                 await group.retry(group.read_barrier)
             # A stale read needs no quorum, so the writes of others rarely overtake it.
-            if calls.state.level >= LEVEL and not isinstance(group, LocalGroup):
+            if calls.state.level >= MAP_LEVEL and not isinstance(group, LocalGroup):
                 self._after = await self._ask("version", {})
             if self._after is None:
                 self._after = await self._read("version")
@@ -185,7 +185,7 @@ class Watch(Generic[V]):
             raise ConfigError(f"{text}: cannot watch from version {self._after}")
         if self._origin is not None and isinstance(calls.group, LocalGroup):
             version, term, index = self._origin
-            if version < newest and calls.state.level >= LEVEL:
+            if version < newest and calls.state.level >= MAP_LEVEL:
                 # Entries that were already in the log precede the watch, even if they were not
                 # applied yet. A new leader may have replaced them, though.
                 end = calls.group.log_end()
@@ -250,7 +250,7 @@ class Watch(Generic[V]):
         that only waits for a transaction is cancelled without an error, so call this in a loop.
         """
         calls = self._map._trioraft
-        if not isinstance(calls.group, LocalGroup) or calls.state.level < LEVEL:
+        if not isinstance(calls.group, LocalGroup) or calls.state.level < MAP_LEVEL:
             await call()
             return
         # A caller that polls with short timeouts must get the error too, so its waits add up.

@@ -60,6 +60,7 @@ Modules:
 - `_mistakes`: messages for state that is used outside a command or query.
 """
 
+from .._features import FINISHED_LEVEL as FINISHED_LEVEL
 from ._atomic import Transactor as Transactor
 from ._binding import (
     calls_of as calls_of,
@@ -139,7 +140,6 @@ from ._waiting import NotYet as NotYet
 from .exchange import MessageFailure as MessageFailure
 from .values import (
     DEPTH_MAX as DEPTH_MAX,
-    FINISHED_LEVEL as FINISHED_LEVEL,
     STORED_DEPTH_MAX as STORED_DEPTH_MAX,
     Converter as Converter,
     Origin as Origin,

@@ -20,6 +20,7 @@ from .._errors import (
     WireError,
     repr_of,
 )
+from .._features import EXCHANGE_LEVEL
 from .._types import GroupId
 from ..group import LONG_BYTES
 from ..sessions import LoopGuard
@@ -30,7 +31,7 @@ from ._methods import QUERY_STEP, Call, CallCodec, Command, EncodedCall, Query
 from ._results import is_unknown, open_answer, version_of
 from ._steps import Step
 from ._waiting import NotYet
-from .exchange import BYTES_MAX, EXCHANGE_LEVEL, GROUPS_MAX, STEPS_MAX, transact
+from .exchange import BYTES_MAX, GROUPS_MAX, STEPS_MAX, transact
 
 _REFRESH_SECONDS: Final = 1.0
 

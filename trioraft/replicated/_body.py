@@ -17,6 +17,7 @@ from .._errors import (
     explain,
     repr_of,
 )
+from .._features import FINISHED_LEVEL, TYPED_LEVEL
 from .._platform import signature_of
 from ..wire import encode_value
 from ._constraints import constraints_of
@@ -28,8 +29,6 @@ from .values import (
     ARGUMENT,
     DEPTH_MAX,
     FINISHED,
-    FINISHED_LEVEL,
-    TYPED_LEVEL,
     UNCHANGING,
     Annotations,
     Converter,

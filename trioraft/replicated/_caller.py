@@ -21,10 +21,11 @@ from .._errors import (
     VersionError,
     WireError,
 )
+from .._features import EXCHANGE_LEVEL, FINISHED_LEVEL
 from .._types import GroupId, Index, NodeId
 from ..group import LONG_BYTES, in_thread, is_long
 from ..sessions import LoopGuard, Session
-from ._checking import EXCHANGE_LEVEL, needs_exchange
+from ._checking import needs_exchange
 from ._large import are_large, encode_if_large, pack_anywhere
 from ._methods import (
     UPGRADE,
@@ -38,7 +39,6 @@ from ._results import Outcome, is_unknown, is_waiting, lock_in, open_answer, ver
 from ._strict import keeps_changes
 from ._waiting import Rounds
 from .exchange import Handover, LockTimeout, read_after, run_in_line
-from .values import FINISHED_LEVEL
 
 if TYPE_CHECKING:
     from ..group import ReadLevel

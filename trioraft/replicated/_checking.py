@@ -7,6 +7,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
 from .._errors import BusyError, ConfigError, EntryTooLargeError, VersionError, WireError, repr_of
+from .._features import EXCHANGE_LEVEL, FINISHED_LEVEL, STRICT_LEVEL, TYPED_LEVEL
 from .._machine import StateMachine
 from .._types import GroupId, NodeId
 from ._body import Body
@@ -23,20 +24,12 @@ from ._methods import (
     Query,
     has_typed,
 )
-from ._strict import STRICT_CALL, STRICT_LEVEL
+from ._strict import STRICT_CALL
 from ._upgrade import FORCE, check_code_versions
-from .values import FINISHED_LEVEL, TYPED_LEVEL, is_finished
+from .values import is_finished
 
 if TYPE_CHECKING:
     from ._replicated import Replicated
-
-EXCHANGE_LEVEL: Final = 4
-"""The feature level of timers, messages and transactions."""
-
-LETTERS_LEVEL: Final = 5
-"""The feature level of dead letters, messages that wait for a queue, timers that are due in the
-past, and unavailable participants.
-"""
 
 PREFIX: Final = "trioraft/"
 """The names of their entries and queries start with this."""

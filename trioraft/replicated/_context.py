@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, ParamSpec
 
 from .._errors import ConfigError, check_seconds, check_whole, repr_of
+from .._features import LETTERS_LEVEL
 from .._machine import ApplyContext
 from .._types import GroupId
-from ._checking import LETTERS_LEVEL, check_exchange
+from ._checking import check_exchange
 from ._journaled import SEPARATING
 from ._methods import Command, Query
 from ._waiting import check_topic

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from .._errors import VersionError
+from .._features import FINISHED_LEVEL, TYPED_LEVEL
 from ..sessions import BATCH
 from ..wire import encode_value
 from ._batches import questions_in
@@ -16,7 +17,7 @@ from ._body import Body
 from ._checking import PREFIX
 from ._fields import first_unused
 from ._methods import QUERY_STEP, Call, CallCodec, Command, Query, fields_in_code
-from .values import FINISHED_LEVEL, TYPED_LEVEL, MismatchError, is_typed
+from .values import MismatchError, is_typed
 
 if TYPE_CHECKING:
     from ._replicated import Replicated

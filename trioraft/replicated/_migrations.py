@@ -14,6 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from .._errors import WireError, explain
+from .._features import EXACT_LEVEL
 from .._machine import StateMachine
 from ..wire import encode_value
 from ._body import Body
@@ -22,7 +23,7 @@ from ._methods import UPGRADE, Command, check_version
 from ._state import library_attributes, read_attributes, to_records, write_attributes
 from ._strict import STRICT_BODY
 from ._walks import keep_saved, on_loop
-from .values import EXACT_LEVEL, IMMUTABLE, SortedDict, freeze_attributes
+from .values import IMMUTABLE, SortedDict, freeze_attributes
 
 if TYPE_CHECKING:
     from ._replicated import Replicated

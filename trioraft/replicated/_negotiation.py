@@ -23,6 +23,7 @@ from .._errors import (
     VersionError,
     WireError,
 )
+from .._features import FINISHED_LEVEL, STRICT_LEVEL, TYPED_LEVEL
 from ..group import in_thread
 from ._body import Body
 from ._fields import EXTEND, FIELDS, FieldTable, covers, first_unused
@@ -34,8 +35,8 @@ from ._methods import (
     fields_in_code,
 )
 from ._results import open_answer
-from ._strict import STRICT_CALL, STRICT_LEVEL, changes_stay
-from .values import FINISHED_LEVEL, TYPED_LEVEL, pack
+from ._strict import STRICT_CALL, changes_stay
+from .values import pack
 
 if TYPE_CHECKING:
     from ._caller import ObjectGroup

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, overload
 
 from .. import _features
 from .._errors import VersionError
+from .._features import BATCH_LEVEL, TYPED_LEVEL
 from .._machine import ApplyContext
 from .._types import Index
 from ..group import (
@@ -26,7 +27,7 @@ from ..group import (
     ReplayCheck,
     is_large,
 )
-from ..sessions import BATCH_LEVEL, Batch
+from ..sessions import Batch
 from ._batches import hides_index, is_built_in
 from ._body import Body
 from ._checking import check_exchange
@@ -47,7 +48,7 @@ from ._results import (
 from ._waiting import NotYet
 from ._walks import Loop, Walker
 from .exchange import Exchange, Handover, summarize
-from .values import TYPED_LEVEL, UNCHANGING, MismatchError, limits_at
+from .values import UNCHANGING, MismatchError, limits_at
 
 if TYPE_CHECKING:
     from ._journal import Journal

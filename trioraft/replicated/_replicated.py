@@ -15,6 +15,7 @@ from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from .._errors import ConfigError, VersionError, WireError, check_flag, repr_of
+from .._features import EXCHANGE_LEVEL, STRICT_LEVEL, TYPED_LEVEL
 from .._machine import ApplyContext, Codec, Digest, StateMachine, is_process_local_error
 from .._types import Index
 from ..group import (
@@ -31,7 +32,7 @@ from ._body import Body
 from ._by_name import PREPARE, prepare
 from ._bytecode import exchange_users
 from ._calls import Calls
-from ._checking import EXCHANGE_LEVEL, PREFIX, records_fields
+from ._checking import PREFIX, records_fields
 from ._classes import check_class, check_stored, find_methods, is_of_library
 from ._context import CommandContext
 from ._fields import FieldTable
@@ -66,7 +67,6 @@ from ._state import (
 from ._strict import (
     STRICT_BODY,
     STRICT_CALL,
-    STRICT_LEVEL,
     begin_journal,
     check_can_be_strict,
     is_keyword_of_user,
@@ -76,7 +76,7 @@ from ._unknown import unknown_attributes
 from ._upgrade import upgrade_to
 from ._walks import Walker
 from .exchange import Exchange, answer_query, apply_entry
-from .values import TYPED_LEVEL, UNCHANGING, Annotations, Copier, freeze_attributes
+from .values import UNCHANGING, Annotations, Copier, freeze_attributes
 
 _log = logging.getLogger("trioraft.node")
 

@@ -39,6 +39,7 @@ from .._errors import (
     class_of,
     text_of,
 )
+from .._features import FINISHED_LEVEL
 from .._machine import ApplyContext, chain_of, is_process_local_error
 from .._types import GroupId, Index
 from ..group import Condition
@@ -47,7 +48,6 @@ from ..wire import decode_value, encode_value
 from .values import (
     ANYTHING,
     DEPTH_MAX,
-    FINISHED_LEVEL,
     RESULT,
     STORED_DEPTH_MAX,
     MismatchError,

@@ -21,6 +21,7 @@ from itertools import chain, islice
 from typing import Any, Final, TypeAlias, TypeVar, cast
 
 from .._errors import VersionError, WireError, explain
+from .._features import FINISHED_LEVEL, TYPED_LEVEL
 from .._machine import StateMachine
 from ..group import GilYielder
 from ..wire import SNAPSHOT_RECORD_BYTES_MAX, EncodedRecord, decode_value, encode_value
@@ -28,14 +29,12 @@ from ._bytecode import assigned_in
 from .values import (
     ANYTHING,
     ARRAY,
-    FINISHED_LEVEL,
     LIST,
     MAP,
     PAIRS,
     SORTED,
     STORED_DEPTH_MAX,
     TUPLE,
-    TYPED_LEVEL,
     UNCHANGING,
     Converter,
     MismatchError,

@@ -21,9 +21,6 @@ from .values import UNCHANGING, Copier, SortedDict, attribute_converter, freeze_
 if TYPE_CHECKING:
     from ._replicated import Replicated
 
-STRICT_LEVEL: Final = 5
-"""The feature level of strict groups."""
-
 STRICT_CALL: Final = Call(UPGRADE, 1, {"strict": True})
 """The entry that makes a group strict. Below its level, it is an upgrade without any effect."""
 

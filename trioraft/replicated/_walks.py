@@ -19,12 +19,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import outcome
 import trio
 
+from .._features import FINISHED_LEVEL
 from ..group import LONG_BYTES, Postponed, is_large
 from ..wire import decode_value, encode_value
 from ._methods import QUERY_STEP, Call, CallCodec, Query
 from ._state import library_attributes, read_attributes
 from ._strict import STRICT_CALL
-from .values import FINISHED_LEVEL, SortedDict
+from .values import SortedDict
 
 if TYPE_CHECKING:
     from ._replicated import Replicated

@@ -12,10 +12,10 @@ logic. It does no I/O.
   index or a query.
 """
 
+from .._features import BATCH_LEVEL as BATCH_LEVEL, OWNERS_LEVEL as OWNERS_LEVEL
 from ._batcher import (
     BATCH as BATCH,
     BATCH_BYTES_MAX as BATCH_BYTES_MAX,
-    BATCH_LEVEL as BATCH_LEVEL,
     BATCH_RESULT_BYTES as BATCH_RESULT_BYTES,
     Batch as Batch,
     Batcher as Batcher,
@@ -29,7 +29,6 @@ from ._batcher import (
 )
 from ._session import FINAL_ERRORS as FINAL_ERRORS, Session as Session, check_number as check_number
 from ._session_table import (
-    OWNERS_LEVEL as OWNERS_LEVEL,
     Result as Result,
     SessionTable as SessionTable,
     StoredSessions as StoredSessions,

@@ -35,9 +35,6 @@ from .._errors import (
 from ..wire import decode_value, encode_value
 from ._waiter import Token, Waiter
 
-BATCH_LEVEL: Final = 5
-"""The feature level of batches and call numbers."""
-
 BATCH: Final = "trioraft/batch"
 """The name of a batch, as a command and as a query."""
 

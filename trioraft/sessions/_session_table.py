@@ -58,10 +58,11 @@ from .._errors import (
     WireError,
     text_of,
 )
+from .._features import BATCH_LEVEL, OWNERS_LEVEL
 from .._machine import StateMachine
 from .._types import Index
 from ..wire import decode_value, encode_value
-from ._batcher import BATCH_LEVEL, BATCH_RESULT_BYTES, Batch, decode_batch
+from ._batcher import BATCH_RESULT_BYTES, Batch, decode_batch
 from ._held import BUDGET, HeldResults
 
 
@@ -150,9 +151,6 @@ _CLOSE: Final = struct.Struct("<BQ")
 _LEVEL: Final = struct.Struct("<BQ")
 _OWNER: Final = struct.Struct("<BH")
 _OPENS, _CALLS, _CLOSES, _LEVELS, _OWNED = range(5)
-
-OWNERS_LEVEL: Final = 1
-"""The feature level from which sessions have owners."""
 
 _FORMAT: Final = 2
 """The snapshot format of a table with a feature level. Format 1 carries no number."""

@@ -13,9 +13,10 @@ from typing import Final, NamedTuple
 import trio
 
 from ..._errors import RaftError, explain
+from ..._features import LETTERS_LEVEL
 from ..._wakeup import Wakeup
 from ...replicated import calls_of
-from ...replicated.exchange import LETTERS_LEVEL, Exchange, Lock
+from ...replicated.exchange import Exchange, Lock
 from ._firing import Firing
 from ._replica import BATCH_MAX, Replica
 from ._routes import Routes, UnusableTargetError

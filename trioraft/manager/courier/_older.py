@@ -11,10 +11,11 @@ from collections.abc import Iterator
 from typing import Any
 
 from ..._errors import UnknownMethodError, VersionError, WireError
+from ..._features import FINISHED_LEVEL, LETTERS_LEVEL
 from ..._types import GroupId
 from ...client import Route
-from ...replicated import FINISHED_LEVEL, Body, Command, Replicated, is_finished
-from ...replicated.exchange import LETTERS_LEVEL, USER, Channel, ReturnAddress
+from ...replicated import Body, Command, Replicated, is_finished
+from ...replicated.exchange import USER, Channel, ReturnAddress
 from ...wire import decode_value, encode_value
 
 

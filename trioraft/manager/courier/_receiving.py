@@ -15,11 +15,11 @@ from ..._errors import (
     VersionError,
     WireError,
 )
+from ..._features import LETTERS_LEVEL
 from ..._types import DIRECTORY, GroupId
 from ...group import driver_of
 from ...replicated import CallCodec, Replicated, calls_of, encode_library_error, in_thread_if_long
 from ...replicated.exchange import (
-    LETTERS_LEVEL,
     Exchange,
     MessageFailure,
     Position,

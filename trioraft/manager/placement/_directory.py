@@ -34,6 +34,7 @@ from hashlib import blake2b
 from typing import Final, NotRequired, TypeAlias, TypedDict
 
 from ..._errors import GroupExistsError, GroupNotFoundError, PlacementError
+from ..._features import SIZES_LEVEL, ZONES_LEVEL
 from ..._types import DIRECTORY, GroupId, NodeId
 from ...client import PlacedGroup
 from ...replicated import Replicated, calls_of, command, of_library
@@ -46,12 +47,6 @@ DIRECTORY_NAME: Final = "directory"
 
 ZONES_VERSION: Final = 3
 """The version of the directory that adds zones; the module docstring lists the rest."""
-
-ZONES_LEVEL: Final = 2
-"""The feature level that `ZONES_VERSION` needs."""
-
-SIZES_LEVEL: Final = 5
-"""The feature level from which a group may start without some members, and may get smaller."""
 
 
 class NodeRow(TypedDict):

@@ -8,10 +8,11 @@ from typing import Final
 import trio
 
 from ..._errors import VersionError, explain
+from ..._features import ZONES_LEVEL
 from ...replicated import calls_of, upgrade_to
 from .._config import PlacementConfig
 from .._parts import NodeParts
-from ._directory import ZONES_LEVEL, ZONES_VERSION, Directory
+from ._directory import ZONES_VERSION, Directory
 from ._exposure import layout_warnings
 
 _log = logging.getLogger("trioraft.node")

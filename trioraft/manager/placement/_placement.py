@@ -11,6 +11,7 @@ from typing import Final
 import trio
 
 from ..._errors import ConfigError, GroupNotFoundError, PlacementError, explain, repr_of
+from ..._features import SIZES_LEVEL
 from ..._machine import StateMachine
 from ..._types import GroupId, NodeId
 from ...client import PlacedGroup, PlannedMove, check_name
@@ -21,7 +22,7 @@ from .._config import PlacementConfig
 from .._hosting import check_machine
 from .._parts import NodeParts
 from ._decommission import Decommissioner
-from ._directory import DIRECTORY_NAME, SIZES_LEVEL, Directory
+from ._directory import DIRECTORY_NAME, Directory
 from ._labels import Labels
 from ._local import applied_index
 from ._progress import MOVES_MAX, remaining_moves

@@ -30,12 +30,12 @@ from ..._errors import (
     WireError,
     repr_of,
 )
+from ..._features import OWNERS_LEVEL
 from ..._types import DIRECTORY, GroupKey, NodeId
 from ...group import LONG_BYTES, Postponed, RaftGroup, driver_of, in_thread, is_long
 from ...replicated import Replicated, calls_of, check_batched, check_call
 from ...replicated.exchange import Handover
 from ...sessions import (
-    OWNERS_LEVEL,
     QueryWaiter,
     Waiter,
     check_entry,

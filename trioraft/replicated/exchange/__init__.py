@@ -18,11 +18,10 @@ Each such entry is idempotent, so it may be repeated, also by a former leader.
 - `_summary`: what operators see.
 """
 
+from ..._features import EXCHANGE_LEVEL as EXCHANGE_LEVEL, LETTERS_LEVEL as LETTERS_LEVEL
 from .._checking import (
     BYTES_MAX as BYTES_MAX,
-    EXCHANGE_LEVEL as EXCHANGE_LEVEL,
     GROUPS_MAX as GROUPS_MAX,
-    LETTERS_LEVEL as LETTERS_LEVEL,
     PREFIX as PREFIX,
     STEPS_MAX as STEPS_MAX,
     check_exchange as check_exchange,

@@ -24,6 +24,7 @@ from ..._errors import (
     class_of,
     repr_of,
 )
+from ..._features import FINISHED_LEVEL
 from ..._platform import signature_of
 from ...wire import decode_value, encode_value
 from .._body import Body
@@ -31,7 +32,7 @@ from .._checking import BYTES_MAX
 from .._converting import convert_call
 from .._methods import Call, Command, Query
 from .._results import is_refusal, is_unknown, open_answer
-from ..values import FINISHED_LEVEL, Origin, is_typed, without_defaults
+from ..values import Origin, is_typed, without_defaults
 
 if TYPE_CHECKING:
     from .._replica import ReplicatedState

@@ -28,11 +28,11 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final
 
 from ..._errors import BusyError, WireError, repr_of
+from ..._features import EXCHANGE_LEVEL, LETTERS_LEVEL
 from ..._machine import ApplyContext
 from ..._types import GroupId, Index
 from ...group import LONG_BYTES, Postponed
 from ...wire import decode_value, encode_value
-from .._checking import EXCHANGE_LEVEL, LETTERS_LEVEL
 from .._methods import UPGRADE, Call, CallCodec
 from .._results import encode_library_error, encode_locked, is_refusal
 from .._state import from_records, to_records

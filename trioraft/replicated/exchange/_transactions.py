@@ -24,6 +24,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from ..._errors import BusyError, RaftError, TransactionAbortedError, explain
+from ..._features import EXACT_LEVEL
 from ..._machine import ApplyContext
 from ..._types import GroupId, Index, Term
 from ...group import Postponed, is_long
@@ -33,7 +34,7 @@ from .._methods import QUERY_STEP, Call, CallCodec
 from .._results import encode_library_error, is_result, is_success
 from .._state import library_attributes, read_attributes, write_attributes
 from .._walks import keep_saved, on_loop, open_step, postponing, run_then
-from ..values import EXACT_LEVEL, Copier, SortedDict, freeze_attributes
+from ..values import Copier, SortedDict, freeze_attributes
 from ._channels import LIBRARY, LIBRARY_MESSAGES_MAX, key_of
 from ._deferred import MessageFailure
 

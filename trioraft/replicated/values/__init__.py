@@ -18,6 +18,11 @@ Modules:
 - `_limits`: nesting limits, by feature level.
 """
 
+from ..._features import (
+    EXACT_LEVEL as EXACT_LEVEL,
+    FINISHED_LEVEL as FINISHED_LEVEL,
+    TYPED_LEVEL as TYPED_LEVEL,
+)
 from ._aliases import Origin as Origin
 from ._annotated import (
     RESULT as RESULT,
@@ -64,14 +69,12 @@ from ._finished import (
     unpack_state as unpack_state,
 )
 from ._freezing import (
-    EXACT_LEVEL as EXACT_LEVEL,
     IMMUTABLE as IMMUTABLE,
     Copier as Copier,
     freeze_attributes as freeze_attributes,
 )
 from ._limits import (
     DEPTH_MAX as DEPTH_MAX,
-    FINISHED_LEVEL as FINISHED_LEVEL,
     STORED_DEPTH_MAX as STORED_DEPTH_MAX,
     limits_at as limits_at,
 )
@@ -84,7 +87,6 @@ from ._typed import (
     ARGUMENT as ARGUMENT,
     FINISHED as FINISHED,
     PAIRS as PAIRS,
-    TYPED_LEVEL as TYPED_LEVEL,
     MismatchError as MismatchError,
     first_unlisted as first_unlisted,
     is_finished as is_finished,

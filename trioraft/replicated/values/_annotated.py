@@ -13,6 +13,7 @@ from functools import cached_property, lru_cache
 from types import FrameType, ModuleType
 from typing import Any, Final, get_origin
 
+from ..._features import FINISHED_LEVEL
 from ..._platform import annotations_of, signature_of
 from ._conversion import (
     ANYTHING,
@@ -27,7 +28,6 @@ from ._conversion import (
     Union,
     converter_for,
 )
-from ._limits import FINISHED_LEVEL
 
 RESULT: Final = "return"
 """The name of a function's result among its annotations."""

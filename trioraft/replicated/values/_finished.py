@@ -18,13 +18,14 @@ from types import MemberDescriptorType
 from typing import Any, Final
 
 from ..._errors import WireError
+from ..._features import FINISHED_LEVEL
 from ._aliases import Origin, needs_constructor
 from ._annotated import Place, place_of
 from ._conversion import ANYTHING, Converter, Field, Instance, MisfitError, Root, converter_for
 from ._conversion._converter import Walk, sort_key
 from ._freezing import IMMUTABLE
 from ._instances import Trusting
-from ._limits import DEPTH_MAX, FINISHED_LEVEL, STORED_DEPTH_MAX
+from ._limits import DEPTH_MAX, STORED_DEPTH_MAX
 from ._typed import Packer, UnknownError, Unpacker, detail_converter, packed_default
 from ._values import UNCHANGING
 

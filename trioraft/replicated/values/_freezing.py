@@ -38,9 +38,6 @@ from ._values import UNCHANGING, SortedDict, StateDict, pack
 IMMUTABLE: Final = UNCHANGING | {Decimal, UUID, date, datetime, time, timedelta}
 """Common types whose values need no copy."""
 
-EXACT_LEVEL: Final = 5
-"""The feature level from which the copy for a trial includes hidden values."""
-
 
 class Copier:
     """Copies what is mutable in values, and returns a value without such parts as it is."""

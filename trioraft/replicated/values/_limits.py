@@ -14,12 +14,6 @@ STORED_DEPTH_MAX: Final = VALUE_DEPTH_MAX - 2
 store an argument inside its own containers. A snapshot record uses the last two levels.
 """
 
-FINISHED_LEVEL: Final = 5
-"""The feature level that introduced finished values (see `_finished`), and the *external* types:
-paths, IP addresses, secrets and numpy scalars. Below it, annotations are read as if those had no
-converter, so that an entry fails as it did when it was logged, and with the same text.
-"""
-
 
 class Limits(NamedTuple):
     """The limits that differ between feature levels."""

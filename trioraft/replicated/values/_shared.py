@@ -24,13 +24,14 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from ..._errors import WireError, explain
+from ..._features import FINISHED_LEVEL
 from ._aliases import Origin, needs_constructor
 from ._conversion import ANYTHING, Converter, Custom, Instance, MisfitError, Root
 from ._conversion._converter import ITEMS_MAX, Walk
 from ._conversion._records import DEFAULTS, MISSING, TAG
 from ._finished import check_aliases, pack_derived, root_fields, unpack_derived
 from ._instances import Trusting, rebuild, rebuild_plain
-from ._limits import DEPTH_MAX, FINISHED_LEVEL, STORED_DEPTH_MAX
+from ._limits import DEPTH_MAX, STORED_DEPTH_MAX
 from ._values import SortedDict
 
 _CHECKSUM: Final = "$finished"

@@ -28,6 +28,7 @@ from itertools import chain
 from typing import Any, Final
 
 from ..._errors import VersionError, WireError
+from ..._features import FINISHED_LEVEL
 from ._annotated import Place, place_of
 from ._conversion import (
     ANYTHING,
@@ -45,11 +46,8 @@ from ._conversion import (
 )
 from ._conversion._converter import Walk, show
 from ._instances import construct, note_missing, read_details, read_fields, rebuild
-from ._limits import FINISHED_LEVEL, STORED_DEPTH_MAX
+from ._limits import STORED_DEPTH_MAX
 from ._values import LIST, SORTED, TUPLE, SortedDict, StateDict, is_scalar, pack, unpack
-
-TYPED_LEVEL: Final = 2
-"""The feature level that introduced typed values."""
 
 ARGUMENT: Final = 3
 """Tags a whole argument that has typed parts, ``[3, packed]``, so that others cost nothing more.

@@ -19,8 +19,8 @@ from typing import Any, Final, TypeVar
 import attrs
 
 from ...._errors import ConfigError, explain
+from ...._features import FINISHED_LEVEL
 from ...._platform import annotations_of
-from .._limits import FINISHED_LEVEL
 from .._values import SortedDict
 from ._containers import Entries, FixedTuple, Items, Members, SortedEntries
 from ._converter import ANYTHING, NONE, SCALARS, Converter, Unsupported

@@ -8,7 +8,8 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from ...._errors import WireError, explain
-from .._limits import FINISHED_LEVEL, STORED_DEPTH_MAX
+from ...._features import FINISHED_LEVEL
+from .._limits import STORED_DEPTH_MAX
 from .._values import StateDict
 from ._numpy import python_scalar
 
