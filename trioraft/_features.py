@@ -31,11 +31,23 @@ FEATURE_LEVEL: Final = 5
 
 CODE_VERSIONS_LEVEL: Final = 1
 """A node announces the versions of its classes, and responds to requests for them."""
+MAINTENANCE_LEVEL: Final = 1
+"""A database can be analyzed, vacuumed and imported."""
+MIGRATIONS_LEVEL: Final = 1
+"""An upgrade runs migrations, and may be a trial."""
 OWNERS_LEVEL: Final = 1
 """Sessions have owners."""
+QUOTA_LEVEL: Final = 1
+"""Collections and databases have quotas."""
 
 # --- level 2 --------------------------------------------------------------------------------------
 
+CENSUS_LEVEL: Final = 2
+"""A node sends and understands `ReplicaFaults`."""
+RENUMBERING_LEVEL: Final = 2
+"""A log may continue above a token floor."""
+SELECT_LEVEL: Final = 2
+"""A database runs an operator's query."""
 TYPED_LEVEL: Final = 2
 """Typed values in calls, results and snapshots."""
 ZONES_LEVEL: Final = 2
@@ -74,10 +86,14 @@ LETTERS_LEVEL: Final = 5
 """Dead letters, messages that wait for a queue, timers that are due in the past, and unavailable
 participants.
 """
+PEER_PROBLEMS_LEVEL: Final = 5
+"""A node sends and understands `NodeProblems`."""
 QUEUE_CONTROL_LEVEL: Final = 5
 """`Queue.reject` and `Queue.set_size`."""
 REVOKE_LEVEL: Final = 5
 """A lock's slot can be revoked, and a release reports that."""
+ROW_LIMIT_LEVEL: Final = 5
+"""A database limits the size of wide rows."""
 SIZES_LEVEL: Final = 5
 """A named group may start without some members, and may get smaller."""
 STRICT_LEVEL: Final = 5

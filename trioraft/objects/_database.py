@@ -32,6 +32,7 @@ from .._errors import (
     check_whole,
     repr_of,
 )
+from .._features import MAINTENANCE_LEVEL, QUOTA_LEVEL, SELECT_LEVEL
 from .._machine import ApplyContext, Digest
 from .._paths import absolute_path
 from .._types import GroupId, Index
@@ -244,7 +245,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
 
     # --- maintenance ------------------------------------------------------------------------------
 
-    @of_library(1)
+    @of_library(QUOTA_LEVEL)
     @checked(bytes_max=check_quota)
     @command
     def set_quota(self, bytes_max: int | None) -> None:
@@ -274,7 +275,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
         guard.sync()
         guard.ledger.begin()  # the tables are counted already
 
-    @of_library(1)
+    @of_library(QUOTA_LEVEL)
     @query
     def quota(self) -> dict[str, Any]:
         """Return the logical bytes in use (``used``) and the quota (``limit``; None: no limit).
@@ -287,7 +288,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
             used, limit = _quota.usage(db) or (_quota.count_all(db), None)
         return {"used": used, "limit": limit}
 
-    @of_library(1)
+    @of_library(MAINTENANCE_LEVEL)
     @command
     def analyze(self) -> None:
         """Run ``ANALYZE`` on all replicas, so that the query planner knows the data.
@@ -363,17 +364,17 @@ class ReplicatedDatabase(Replicated, is_base=True):
         await group.retry(group.read_barrier)
         await trio.to_thread.run_sync(database.copy_to, target)
 
-    @of_library(2)
+    @of_library(SELECT_LEVEL)
     @query
     def _trioraft_select(self, sql: str, parameters: Any) -> tuple[list[str], list[Any]]:
         return _select.select(cast(Connection, self._trioraft_reader), sql, parameters)
 
-    @of_library(1)
+    @of_library(MAINTENANCE_LEVEL)
     @command
     def _trioraft_vacuum(self) -> None:
         self._trioraft_database.vacuum()
 
-    @of_library(1)
+    @of_library(MAINTENANCE_LEVEL)
     @command
     def _trioraft_discard(self, token: str | None) -> None:
         with (db := self._trioraft_database.writer).unguarded():
@@ -381,20 +382,20 @@ class ReplicatedDatabase(Replicated, is_base=True):
                 _import.discard(db)
         self._trioraft_database.guard.invalidate()
 
-    @of_library(1)
+    @of_library(MAINTENANCE_LEVEL)
     @command
     def _trioraft_begin_import(self, token: str, replace: bool) -> None:
         with self._trioraft_database.writer.unguarded():
             _import.begin(self._trioraft_database, token, replace=replace)
         self._trioraft_database.guard.invalidate()
 
-    @of_library(1)
+    @of_library(MAINTENANCE_LEVEL)
     @command
     def _trioraft_add_piece(self, token: str, start: int, data: bytes) -> None:
         with (db := self._trioraft_database.writer).unguarded():
             _import.add(db, token, start, data)
 
-    @of_library(1)
+    @of_library(MAINTENANCE_LEVEL)
     @command
     def _trioraft_import(self, token: str, size: int, replace: bool) -> None:
         with self._trioraft_database.writer.unguarded():

@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from .._errors import QuotaExceededError, check_whole
+from .._features import QUOTA_LEVEL
 from ..replicated import Replicated, checked, command, of_library, query
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ class WithQuota(Replicated, is_base=True):
     _trioraft_counted: ClassVar[tuple[str, ...]]
     """The attributes whose contents count toward the quota. Each is a `SortedDict`."""
 
-    @of_library(1)
+    @of_library(QUOTA_LEVEL)
     @checked(bytes_max=check_quota)
     @command
     def set_quota(self, bytes_max: int | None) -> None:
@@ -52,7 +53,7 @@ class WithQuota(Replicated, is_base=True):
         self._trioraft.state.quota = bytes_max
         self._trioraft_replaced()
 
-    @of_library(1)
+    @of_library(QUOTA_LEVEL)
     @query
     def quota(self) -> dict[str, Any]:
         """Return the logical bytes in use (``used``) and the quota (``limit``; None: no limit).

@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from .._errors import ConfigError, VersionError, WireError, check_flag, repr_of
-from .._features import EXCHANGE_LEVEL, STRICT_LEVEL, TYPED_LEVEL
+from .._features import EXCHANGE_LEVEL, MIGRATIONS_LEVEL, STRICT_LEVEL, TYPED_LEVEL
 from .._machine import ApplyContext, Codec, Digest, StateMachine, is_process_local_error
 from .._types import Index
 from ..group import (
@@ -528,7 +528,7 @@ class Replicated(StateMachine):
         }
         if due and due & exchange_users(type(self)):
             return EXCHANGE_LEVEL
-        return int(self._trioraft_migrates(version))  # feature level 0 runs no migrations
+        return MIGRATIONS_LEVEL if self._trioraft_migrates(version) else 0
 
     def _trioraft_migrates(self, version: int) -> bool:
         """Whether an upgrade to `version` changes the state, and so may fail."""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from .._errors import VersionError, name_nodes
+from .._features import MIGRATIONS_LEVEL
 from .._types import NodeId
 from ._methods import TRIAL, UPGRADE, Call
 from ._results import open_answer
@@ -59,6 +60,8 @@ async def upgrade_to(machine: Replicated, version: int, *, force: bool) -> int:
 
     arguments = {FORCE: True} if force else {}
     # A replica at feature level 0 would mistake a trial for the real upgrade.
-    if machine._trioraft_migrates(version) and await calls.caller.negotiator.wait_level(group, 1):
+    if machine._trioraft_migrates(version) and await calls.caller.negotiator.wait_level(
+        group, MIGRATIONS_LEVEL
+    ):
         await propose(**arguments, **{TRIAL: True})
     return await propose(**arguments)

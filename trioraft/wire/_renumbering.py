@@ -24,6 +24,7 @@ import struct
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from .._features import RENUMBERING_LEVEL
 from .._types import Index
 from ..core import Entry, EntryKind
 
@@ -31,7 +32,7 @@ _RENUMBERED: Final = struct.Struct("<BQB")
 _BOUNDARY: Final = struct.Struct("<BQQ")
 _IS_RENUMBERED, _IS_BOUNDARY, _IS_COMMITTED_BOUNDARY = 5, 6, 7
 
-RAISE_LEVEL: Final = struct.pack("<BQ", 3, 2)
+RAISE_LEVEL: Final = struct.pack("<BQ", 3, RENUMBERING_LEVEL)
 """The session entry for feature level 2, which keeps out nodes that do not know these entries."""
 
 FLOOR_MAX: Final = 1 << 60

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from ..._features import ROW_LIMIT_LEVEL
 from . import _level0, _scripts
 from ._connection import Connection
 from ._guard import Guard
@@ -46,6 +47,6 @@ _LEVEL_0: Final = Behavior(
 
 def behavior_at(level: int) -> Behavior:
     """Return the behavior of a database at a feature level."""
-    if level >= 5:
+    if level >= ROW_LIMIT_LEVEL:
         return _CURRENT
     return _LEVELS_1_TO_4 if level else _LEVEL_0
