@@ -1,6 +1,7 @@
 """The built-in replicated types. They subclass `trioraft.Replicated`, and use its internals.
 
-- `_map`: `Map`, with `_batches`, `_ephemeral`, `_history`, `_watch` and the `_map_*` modules.
+- `_map`: `Map`. `_history` retains its changes, and `_watch` follows them.
+- `_batches`: the argument checks that `Map` shares with `ShardedMap`.
 - `_contents`: `MapContents`. `_sharded_map`: `ShardedMap`.
 - `_set` and `_counter`: `Set` and `Counter`.
 - `_lock`: `Lock`, `Semaphore` and `Election`. Their state machine is in `_places` and `_lines`,

@@ -10,9 +10,8 @@ from typing import Any, Generic, TypeVar
 
 from .._errors import ConfigError, repr_of
 from ..replicated import logical_size, pack, unpack
-from . import _map_reads
 from ._collections import KEY_BYTES_MAX, check_key_size
-from ._map import REPAIR, Map
+from ._map import REPAIR, Map, estimate, find, remaining_ttl, scan
 from ._values import Values, untyped
 
 V = TypeVar("V")
@@ -50,19 +49,19 @@ class MapContents(Generic[V]):
 
     def find(self, key: str) -> tuple[V, int] | None:
         """See `Map.find`."""
-        found, _ = _map_reads.find(self._store, self._now(), key)
+        found, _ = find(self._store, self._now(), key)
         return None if found is None else (self._decode(key, *found), found[1])
 
     def scan(
         self, prefix: str = "", after: str = "", limit: int = 100
     ) -> tuple[list[tuple[str, V, int]], str | None]:
         """See `Map.scan`."""
-        (rows, end), _ = _map_reads.scan(self._store, self._now(), prefix, after, limit)
+        (rows, end), _ = scan(self._store, self._now(), prefix, after, limit)
         return [(key, self._decode(key, plain, at), at) for key, plain, at in rows], end
 
     def remaining_ttl(self, key: str) -> float | None:
         """See `Map.remaining_ttl`."""
-        return _map_reads.remaining_ttl(self._store, self._now(), key)[0]
+        return remaining_ttl(self._store, self._now(), key)[0]
 
     def put(self, key: str, value: V, ttl: float | None = None) -> int:
         """See `Map.put`. The key and the value together must be smaller than 8 MiB."""
@@ -93,7 +92,7 @@ class MapContents(Generic[V]):
                 "MapContents is for the bodies of the map's commands and queries: elsewhere, call"
                 " the methods of the map"
             )
-        return _map_reads.estimate(self._store)
+        return estimate(self._store)
 
     def _writable(self) -> Map[V]:
         running = self._store._trioraft.replica.running

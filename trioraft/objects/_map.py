@@ -16,38 +16,49 @@ hidden, and stay in memory until later commands remove them.
 from __future__ import annotations
 
 import math
+import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, ParamSpec, TypeVar
+
+import trio
 
 from .._errors import (
     ConditionFailedError,
     ConfigError,
     NotAllowedError,
+    OutcomeUnknownError,
+    WireError,
     check_seconds,
     repr_of,
 )
 from .._features import ABORT_LEVEL, MAP_LEVEL, TTL_LEVEL
-from ..group import ROUND_SECONDS
+from .._machine import ApplyContext
+from ..group import ROUND_SECONDS, Postponed, in_thread
 from ..replicated import (
     Body,
     Command,
     NotYet,
     SortedDict,
+    Step,
+    are_large,
     as_step,
     checked,
     command,
+    logical_size,
     of_library,
     query,
+    step,
 )
 from ..replicated.exchange import UNLOCKED
-from . import _map_reads, _map_steps
 from ._batches import (
     BATCH_MAX,
     check_prefix,
     check_ttl,
     check_write,
+    name_bad_value,
     take_items,
     take_keys,
 )
@@ -56,9 +67,10 @@ from ._collections import (
     ChangesLostError,
     check_key,
     check_key_size,
+    page_bytes_max,
+    take_page,
 )
 from ._counter import COUNT_MAX
-from ._ephemeral import hold_key
 from ._history import (
     EXPIRY_TOPIC,
     GAP_TOPIC,
@@ -70,21 +82,16 @@ from ._history import (
     trim,
     version_at,
 )
-from ._leases import LEASE_MAX, LEASE_MIN, check_holder_key, check_lease
-from ._map_calls import check_values, find_batch, require_level, write_batch
-from ._map_reads import DUE, estimate, logged_time, seconds_until
-from ._map_writes import (
-    check_batch_room,
-    context_of,
-    due_key,
-    has_key,
-    holder_of,
-    next_expiry,
-    replace_value,
-    schedule,
-    set_expiry,
+from ._leases import (
+    GRACE,
+    LEASE_MAX,
+    LEASE_MIN,
+    check_holder_key,
+    check_lease,
+    keep_lease,
+    release_lease,
 )
-from ._quota import WithQuota, check_room
+from ._quota import WithQuota, check_growth, check_room
 from ._values import Typed, decode_anywhere, encoding, specialize
 from ._watch import TypedWatch, Watch
 
@@ -94,6 +101,70 @@ V = TypeVar("V")
 
 EXPIRED_MAX: Final = 50
 """The maximum number of expired keys that one command removes."""
+
+
+# --- steps ----------------------------------------------------------------------------------------
+
+# The commands and queries that the plain methods of `Map` stand for in a transaction. A read needs
+# no call of `expire` here, because a step sees the log time of its transaction.
+
+
+def _get_step(store: Map[Any], key: str) -> Step[Any]:
+    # NB: `Map.get` calls `find`, so an override of that must not be bypassed.
+    return step(store.find, key)._then(lambda found: None if found is None else found[0])
+
+
+def _find_step(store: Map[Any], key: str) -> Step[Any]:
+    def finish(result: tuple[Any, float]) -> Any:
+        return result[0] and store._trioraft_decode({key: result[0]})[key]
+
+    return step(store._find, key)._then(finish)
+
+
+def _remaining_ttl_step(store: Map[Any], key: str) -> Step[Any]:
+    return step(store._trioraft_ttl, key)._then(lambda result: result[0])
+
+
+def _get_many_step(store: Map[Any], keys: Iterable[str]) -> Step[Any]:
+    return _find_many_step(store, keys)._then(lambda found: {key: found[key][0] for key in found})
+
+
+def _find_many_step(store: Map[Any], keys: Iterable[str]) -> Step[Any]:
+    read = step(store._trioraft_find, take_keys("keys", keys))
+    return read._then(lambda result: store._trioraft_decode(result[0]))
+
+
+def _scan_step(store: Map[Any], prefix: str = "", after: str = "", limit: int = 100) -> Step[Any]:
+    def finish(result: tuple[Any, float]) -> Any:
+        rows, end = result[0]
+        found = store._trioraft_decode({key: (value, version) for key, value, version in rows})
+        return [(key, *item) for key, item in found.items()], end
+
+    return step(store._scan, prefix, after, limit)._then(finish)
+
+
+def _put_many_step(
+    store: Map[Any], items: Mapping[str, Any], ttl: float | None = None
+) -> Step[Any]:
+    return _write_if_step(store, {}, take_items("items", items), (), ttl)
+
+
+def _write_if_step(
+    store: Map[Any],
+    expected: Mapping[str, int],
+    put: Mapping[str, Any] | None = None,
+    delete: Iterable[str] = (),
+    ttl: float | None = None,
+) -> Step[Any]:
+    items = take_items("put", {} if put is None else put)
+    versions, keys = take_items("expected", expected), take_keys("delete", delete)
+    check_write(versions, items, keys, ttl)
+    items = store._trioraft_encode(items)
+    name_bad_value(items)
+    return step(store._trioraft_write, versions, items, keys, ttl)
+
+
+# --- the map --------------------------------------------------------------------------------------
 
 
 class Map(WithQuota, Generic[V]):
@@ -274,7 +345,7 @@ class Map(WithQuota, Generic[V]):
         self._trioraft.replica.notify(context_of(self).index, EXPIRY_TOPIC)
         return self._time
 
-    @as_step(_map_steps.put_many)
+    @as_step(_put_many_step)
     async def put_many(self, items: Mapping[str, V], ttl: float | None = None) -> int:
         """Store up to 1,000 keys atomically, and return the last version. The keys get consecutive
         versions, in the order of `items`. After an error, none of them is stored.
@@ -292,7 +363,7 @@ class Map(WithQuota, Generic[V]):
         """
         return await write_batch(self, "Map.put_many", {}, take_items("items", items), [], ttl) or 0
 
-    @as_step(_map_steps.write_if)
+    @as_step(_write_if_step)
     async def write_if(
         self,
         expected: Mapping[str, int],
@@ -561,18 +632,18 @@ class Map(WithQuota, Generic[V]):
 
     # --- reads ------------------------------------------------------------------------------------
 
-    @as_step(_map_steps.get)
+    @as_step(_get_step)
     async def get(self, key: str) -> V | None:
         """Return the value of a key, or None if it does not exist."""
         found = await self.find(key)
         return None if found is None else found[0]
 
-    @as_step(_map_steps.find)
+    @as_step(_find_step)
     async def find(self, key: str) -> tuple[V, int] | None:
         """Return the value and version of a key, or None if it does not exist."""
         return await self._read(self._find, key)
 
-    @as_step(_map_steps.get_many)
+    @as_step(_get_many_step)
     async def get_many(self, keys: Iterable[str]) -> dict[str, V]:
         """Return the values of up to 1,000 keys at one moment. Missing keys are left out.
 
@@ -586,12 +657,12 @@ class Map(WithQuota, Generic[V]):
         found = await find_batch(self, "Map.get_many", keys)
         return {key: value for key, (value, _) in found.items()}
 
-    @as_step(_map_steps.find_many)
+    @as_step(_find_many_step)
     async def find_many(self, keys: Iterable[str]) -> dict[str, tuple[V, int]]:
         """Like `get_many`, but return each value with its version, for use with `write_if`."""
         return await find_batch(self, "Map.find_many", keys)
 
-    @as_step(_map_steps.scan)
+    @as_step(_scan_step)
     async def scan(
         self, prefix: str = "", after: str = "", limit: int = 100
     ) -> tuple[list[tuple[str, V, int]], str | None]:
@@ -613,7 +684,7 @@ class Map(WithQuota, Generic[V]):
         """
         return await self._read(self._scan, prefix, after, limit)
 
-    @as_step(_map_steps.remaining_ttl)
+    @as_step(_remaining_ttl_step)
     async def remaining_ttl(self, key: str) -> float | None:
         """Return the seconds until a key expires: `math.inf` if it has no ttl, and None if it does
         not exist. While a member runs an earlier release, this needs the ``command`` right.
@@ -639,7 +710,7 @@ class Map(WithQuota, Generic[V]):
         if expires == math.inf:
             return answer
         calls, name = self._trioraft, getattr(ask, "__qualname__", "")
-        reports_due = calls.state.level >= TTL_LEVEL and name in _map_reads.BY_QUERY
+        reports_due = calls.state.level >= TTL_LEVEL and name in BY_QUERY
         if expires <= (DUE if reports_due else calls.time()):
             try:
                 await self.expire()
@@ -651,31 +722,31 @@ class Map(WithQuota, Generic[V]):
 
     @query
     def _find(self, key: str) -> tuple[tuple[V, int] | None, float]:
-        return _map_reads.find(self, logged_time(self), key)
+        return find(self, logged_time(self), key)
 
     @of_library(MAP_LEVEL, is_operation=False)
     @query
     def _trioraft_find(self, keys: list[str]) -> tuple[dict[str, tuple[Any, int]], float]:
-        return _map_reads.find_many(self, logged_time(self), keys)
+        return find_many(self, logged_time(self), keys)
 
     @query
     def _scan(
         self, prefix: str, after: str, limit: int
     ) -> tuple[tuple[list[tuple[str, V, int]], str | None], float]:
-        return _map_reads.scan(self, logged_time(self), prefix, after, limit)
+        return scan(self, logged_time(self), prefix, after, limit)
 
     @of_library(TTL_LEVEL, is_operation=False)
     @query
     def _trioraft_ttl(self, key: str) -> tuple[float | None, float]:
-        return _map_reads.remaining_ttl(self, logged_time(self), key)
+        return remaining_ttl(self, logged_time(self), key)
 
     @of_library(TTL_LEVEL, is_operation=False)
     @query
     def _trioraft_unexpired(self, name: str, args: list[Any], kwargs: dict[str, Any]) -> Any:
         """Repeat a read without the keys that are due, for a caller that may not call `expire`."""
-        if name not in _map_reads.BY_QUERY:
+        if name not in BY_QUERY:
             raise ConfigError(f"{repr_of(name)} is not a read of a map")
-        return _map_reads.BY_QUERY[name](self, estimate(self), *args, **kwargs)[0]
+        return BY_QUERY[name](self, estimate(self), *args, **kwargs)[0]
 
     @query
     def count(self) -> int:
@@ -793,7 +864,7 @@ class _TypedMap(Typed, Map[V]):
     replace = encoding(Map.replace, "value")
     increment = encoding(Map.increment, "amount")  # rejects a type that an integer does not fit
 
-    @as_step(_map_steps.find)
+    @as_step(_find_step)
     async def find(self, key: str) -> tuple[V, int] | None:
         if (found := await super().find(key)) is None:
             return None
@@ -801,7 +872,7 @@ class _TypedMap(Typed, Map[V]):
         decode = self._trioraft_values.decode
         return await decode_anywhere(decode, plain, key, version, REPAIR), version
 
-    @as_step(_map_steps.scan)
+    @as_step(_scan_step)
     async def scan(
         self, prefix: str = "", after: str = "", limit: int = 100
     ) -> tuple[list[tuple[str, V, int]], str | None]:
@@ -827,3 +898,280 @@ class _TypedMap(Typed, Map[V]):
 
 for _name in ("find", "scan", "watch"):
     getattr(_TypedMap, _name).__doc__ = getattr(Map, _name).__doc__
+
+
+# --- at the caller: several keys ------------------------------------------------------------------
+
+# The rest are functions, because a new method could collide with one of a subclass.
+
+
+async def require_level(store: Map[Any], name: str, level: int = MAP_LEVEL) -> None:
+    """Check the feature level here, so that the error names the public method."""
+    calls = store._trioraft
+    if calls.state.level < level:
+        group = calls.check(name)
+        group.loop_guard.check(name)
+        await calls.caller.negotiator.require_level(group, level, name)
+
+
+async def write_batch(
+    store: Map[Any],
+    name: str,
+    expected: dict[str, int],
+    put: dict[str, Any],
+    delete: list[str],
+    ttl: float | None,
+) -> int | None:
+    check_write(expected, put, delete, ttl)
+    if isinstance(store, Typed) and are_large((), put):
+        return await _write_large(store, name, (expected, put, delete, ttl))
+    put = store._trioraft_encode(put)
+    await require_level(store, name)
+    try:
+        return await store._trioraft_write(expected, put, delete, ttl)
+    except WireError:
+        await check_values(put)
+        raise
+
+
+async def _write_large(store: Map[Any], name: str, arguments: tuple[Any, ...]) -> int | None:
+    """Convert the values in a worker thread, in line with the object's other commands."""
+    put: dict[str, Any] = {}
+
+    def convert(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        put.update(encoded := store._trioraft_encode(args[1]))
+        return (args[0], encoded, *args[2:]), kwargs, None
+
+    await require_level(store, name)
+    calls = store._trioraft
+    try:
+        version: int | None = await calls.caller.propose(
+            calls.check(name), type(store)._trioraft_write, arguments, {}, convert
+        )
+    except WireError:
+        await check_values(put)
+        raise
+    return version
+
+
+async def check_values(put: dict[str, Any]) -> None:
+    if are_large((), put):
+        await in_thread(partial(name_bad_value, put))
+    else:
+        name_bad_value(put)
+
+
+async def find_batch(store: Map[V], name: str, keys: Iterable[str]) -> dict[str, tuple[V, int]]:
+    wanted = take_keys("keys", keys)
+    await require_level(store, name)
+    found = await store._read(store._trioraft_find, wanted)
+    return (
+        await decode_anywhere(store._trioraft_decode, found) if isinstance(store, Typed) else found
+    )
+
+
+# --- at the caller: ephemeral keys ----------------------------------------------------------------
+
+# The map stores a random holder id with the key. Unlike the key's version, it survives
+# `Map.replace`, and is known even if the response to the first write is lost.
+
+
+_HOLDERS: Final = random.SystemRandom()
+
+
+@asynccontextmanager
+async def hold_key(store: Map[Any], key: str, plain: Any, ttl: float) -> AsyncIterator[int]:
+    """Keep a key in the map while the block runs, and yield its first version."""
+    holder = _HOLDERS.getrandbits(63)
+    renew = partial(store._trioraft_renew, key, holder, ttl)
+    delete = partial(store._trioraft_release, key, holder)
+    sent, version = trio.current_time(), 0
+    try:
+        # After a slow response, too little of the lease is left to rely on.
+        while not version or trio.current_time() >= sent + ttl / 2:
+            sent = trio.current_time()
+            if not (version and await renew()):
+                version = await store._trioraft_hold(key, plain, ttl, holder)
+    except (trio.Cancelled, OutcomeUnknownError):
+        await release_lease(delete, GRACE)  # noqa: ASYNC102  # shielded
+        raise
+    release_timeout = GRACE
+    try:
+        async with keep_lease(f"the ephemeral key {repr_of(key)}", ttl, sent, renew):
+            yield version
+        release_timeout = ttl
+    finally:
+        await release_lease(delete, release_timeout)  # noqa: ASYNC102  # shielded
+
+
+# --- on a replica: writes -------------------------------------------------------------------------
+
+
+def context_of(store: Map[Any]) -> ApplyContext:
+    """Return `store.context`, without the cost of creating it."""
+    running = store._trioraft.replica.running
+    return (running and running.context) or store.context
+
+
+def has_key(store: Map[Any], key: str, version: int | None) -> bool:
+    """Whether a key exists, with this version if one is given."""
+    found = store._version_of(key)
+    if version is not None:
+        check_write({key: version}, {}, [], None)
+    return bool(found) and version in (None, found)
+
+
+def holder_of(store: Map[Any], key: str) -> int | None:
+    holders = store._trioraft_holders
+    return holders.get(key) if holders and store._version_of(key) else None
+
+
+def replace_value(store: Map[Any], key: str, value: Any) -> int:
+    _, version, expires = store._items[key]
+    check_room(store, store._items, key, (value, version, expires))
+    version = store._note(key, value)
+    store._items[key] = value, version, expires
+    return version
+
+
+def set_expiry(store: Map[Any], key: str, ttl: float | None) -> None:
+    value, version, before = store._items[key]
+    expires = math.inf if ttl is None else store._time + ttl
+    if ttl is None:
+        store._forget_time(key)
+    elif before < math.inf:
+        del store._due[due_key(before, key)]
+    store._items[key] = value, version, expires
+    if expires < before:
+        schedule(store, key, expires)
+    elif ttl is not None:
+        store._due[due_key(expires, key)] = key  # no watcher has to wake earlier
+
+
+def check_batch_room(store: Map[Any], put: dict[str, Any], delete: list[str]) -> None:
+    """Like `check_room`, for the net growth of a write of several keys."""
+    if store._trioraft.state.quota is None:
+        return
+    items = store._items
+    growth = sum(items._growth(key, (value, 0, math.inf)) for key, value in put.items())
+    growth -= sum(logical_size(key) + logical_size(items[key]) for key in delete)
+    check_growth(store, growth)
+
+
+def schedule(store: Map[Any], key: str, expires: float) -> None:
+    """Add a key to the expiry index, and wake a watcher if it is the next to expire."""
+    place = due_key(expires, key)
+    store._due[place] = key
+    if store._trioraft.replica.parking is not None and store._due.first() == (place, key):
+        store._trioraft.replica.notify(context_of(store).index, EXPIRY_TOPIC)
+
+
+def next_expiry(store: Map[Any]) -> float:
+    due = store._due.first()
+    return math.inf if due is None else store._items[due[1]][2]
+
+
+def due_key(expires: float, key: str) -> str:
+    """Return a key's sort key in the expiry index."""
+    return f"{expires:015.3f}{key}"
+
+
+# --- on a replica: reads --------------------------------------------------------------------------
+
+# Each read hides the keys that have expired at `now`, and also returns the earliest expiry time of
+# the others. Only a query may use `estimate`'s clock: commands and steps have their entry's time.
+
+
+DUE: Final = -math.inf
+"""Replaces an expiry time that has passed by the replica's estimate. It is in the past by any
+clock, so callers of earlier releases understand it too.
+"""
+
+_MISSING: Final[tuple[Any, int, float]] = (None, 0, -math.inf)
+"""An item that counts as expired."""
+
+
+def logged_time(store: Map[Any]) -> float:
+    """Return the time of the running command or step, and in a query that of the last command."""
+    running = store._trioraft.replica._running
+    return store._time if running is None or running.context is None else running.context.time
+
+
+def estimate(store: Map[Any]) -> float:
+    """Like `logged_time`, but a query gets this replica's estimate of the log's time."""
+    calls = store._trioraft
+    if _is_logged(store):
+        return logged_time(store)
+    # One reading per query. A test cluster records it, and sets it to repeat the query.
+    if calls.group is not None and (
+        calls.replica.local is None or calls.replica.local[0] is not calls.replica._running
+    ):
+        calls.replica.local = calls.replica._running, calls.group.time()
+    return (
+        store._time
+        if calls.replica.local is None
+        else max(store._time, float(calls.replica.local[1]))
+    )
+
+
+def _is_logged(store: Map[Any]) -> bool:
+    running = store._trioraft.replica._running
+    return running is not None and running.context is not None
+
+
+def _or_due(store: Map[Any], expires: float) -> float:
+    return DUE if expires < math.inf and expires <= estimate(store) else expires
+
+
+def find(store: Map[Any], now: float, key: str) -> tuple[tuple[Any, int] | None, float]:
+    check_key(key)
+    value, version, expires = store._items.get(key, _MISSING)
+    return ((value, version), _or_due(store, expires)) if expires > now else (None, math.inf)
+
+
+def remaining_ttl(store: Map[Any], now: float, key: str) -> tuple[float | None, float]:
+    found, expires = find(store, now, key)
+    return None if found is None else seconds_until(expires, estimate(store)), expires
+
+
+def seconds_until(expires: float, now: float) -> float:
+    return max(0.0, round(expires - now, 3))  # log time counts milliseconds
+
+
+def find_many(
+    store: Map[Any], now: float, keys: list[str]
+) -> tuple[dict[str, tuple[Any, int]], float]:
+    found: dict[str, tuple[Any, int]] = {}
+    earliest, room = math.inf, page_bytes_max(store)
+    long_room = room - PAGE_BYTES // 2
+    for key in dict.fromkeys(take_keys("keys", keys)):
+        value, version, expires = store._items.get(key, _MISSING)
+        if expires <= now:
+            continue
+        room -= logical_size((key, value, version))
+        if found and room < 0:
+            raise ConfigError(
+                f"these keys and their values exceed {page_bytes_max(store)} bytes: read fewer"
+                " of them in one call"
+            )
+        if room < long_room and store._trioraft.replica.may_postpone and not _is_logged(store):
+            raise Postponed  # many values, each too small to move the group to a thread
+        found[key], earliest = (value, version), min(earliest, expires)
+    return found, _or_due(store, earliest)
+
+
+def scan(
+    store: Map[Any], now: float, prefix: str, after: str, limit: int
+) -> tuple[tuple[list[tuple[str, Any, int]], str | None], float]:
+    page, end = take_page(store, store._items, prefix, after, limit, lambda item: item[2] > now)
+    rows = [(key, value, version) for key, (value, version, _) in page]
+    earliest = min((expires for _, (_, _, expires) in page), default=math.inf)
+    return (rows, end), _or_due(store, earliest)
+
+
+BY_QUERY: Final[dict[str, Callable[..., tuple[Any, float]]]] = {
+    "Map._find": find,
+    "Map._scan": scan,
+    "Map._trioraft_find": find_many,
+    "Map._trioraft_ttl": remaining_ttl,
+}
