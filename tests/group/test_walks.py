@@ -15,7 +15,7 @@ from tests.atomic.kit import Account, two_nodes
 from tests.clocks import Gate, jump
 from tests.manager.cluster import eventually, running_cluster
 from trioraft import step
-from trioraft.group import _walk_slots, driver_of, in_thread, is_large, is_long
+from trioraft.group import _walks, driver_of, in_thread, is_large, is_long
 from trioraft.manager.courier import _checking as _courier
 from trioraft.manager.service import _converter
 from trioraft.objects import Map
@@ -452,7 +452,7 @@ async def test_a_packed_argument_never_mixes_two_states(is_nested):
 
 
 async def test_only_a_few_walks_run_at_once_and_hung_ones_lose_their_slots():
-    gates = [Gate() for _ in range(_walk_slots.SLOTS * 3)]
+    gates = [Gate() for _ in range(_walks.SLOTS * 3)]
 
     def count():
         started = [gate for gate in gates if gate.reached.is_set()]
@@ -463,12 +463,12 @@ async def test_only_a_few_walks_run_at_once_and_hung_ones_lose_their_slots():
         for gate in gates:
             nursery.start_soon(in_thread, gate.wait)
             await trio.sleep(0.01)
-        assert count() == _walk_slots.SLOTS
+        assert count() == _walks.SLOTS
         gates[0].set()
         await trio.sleep(0.01)
-        assert count() == _walk_slots.SLOTS + 1
-        await trio.sleep(_walk_slots.HOLD_SECONDS + 2)
-        assert count() == _walk_slots.SLOTS * 2 + 1
+        assert count() == _walks.SLOTS + 1
+        await trio.sleep(_walks.HOLD_SECONDS + 2)
+        assert count() == _walks.SLOTS * 2 + 1
         for gate in gates:
             gate.set()
 

@@ -84,10 +84,10 @@ from ._scheduler import GroupScheduler as GroupScheduler
 from ._startup import check_limit as check_limit
 from ._state_check import SIZE_CLASSES as SIZE_CLASSES, StateCheck as StateCheck
 from ._status import AppliedEntry as AppliedEntry, GroupStatus as GroupStatus, Reset as Reset
-from ._walk_slots import in_thread as in_thread
 from ._walks import (
     LONG_BYTES as LONG_BYTES,
     Postponed as Postponed,
+    in_thread as in_thread,
     is_large as is_large,
     is_long as is_long,
 )

@@ -54,8 +54,7 @@ from ._parking import Parking
 from ._queries import SLOW_SECONDS, QueryRunner
 from ._startup import find_renumbered
 from ._views import ViewRequest, Views
-from ._walk_slots import walk_slot
-from ._walks import Offload, Postponed, Walkable
+from ._walks import Offload, Postponed, Walkable, walk_slot
 from .snapshots._restoring import restore_machine
 
 if TYPE_CHECKING:

@@ -68,8 +68,7 @@ from ._leadership import Leadership, RequestTimeouts
 from ._levels import Levels
 from ._object import hosted_object
 from ._pending import transaction_id
-from ._walk_slots import in_thread
-from ._walks import LONG_BYTES, Postponed, is_large, is_long
+from ._walks import LONG_BYTES, Postponed, in_thread, is_large, is_long
 
 # Aliases for the per-command path: looking up an enum member is slow.
 COMMAND: Final = RequestKind.COMMAND

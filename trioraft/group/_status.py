@@ -26,8 +26,7 @@ from ..wire import boundary_in, original
 from ._applier import Applier
 from ._components import pending_of
 from ._problems import find_warnings
-from ._walk_slots import in_thread
-from ._walks import LONG_BYTES
+from ._walks import LONG_BYTES, in_thread
 
 if TYPE_CHECKING:
     from ..storage import LogStorage

@@ -115,6 +115,7 @@ from ._methods import (
     query as query,
 )
 from ._migrations import logged_bodies as logged_bodies, migration as migration
+from ._negotiation import upgrade_to as upgrade_to
 from ._replica import ReplicatedState as ReplicatedState
 from ._replicated import Replicated as Replicated, commands_of as commands_of
 from ._results import (
@@ -135,7 +136,6 @@ from ._state import (
 )
 from ._steps import Step as Step, as_step as as_step, step as step
 from ._strict import begin_journal as begin_journal
-from ._upgrade import upgrade_to as upgrade_to
 from ._waiting import NotYet as NotYet
 from .exchange import MessageFailure as MessageFailure
 from .values import (

@@ -24,8 +24,8 @@ from ._methods import (
     Query,
     has_typed,
 )
+from ._negotiation import FORCE, check_code_versions
 from ._strict import STRICT_CALL
-from ._upgrade import FORCE, check_code_versions
 from .values import is_finished
 
 if TYPE_CHECKING:

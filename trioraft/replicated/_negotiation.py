@@ -8,7 +8,7 @@ Its locks are fair, so the calls that wait for one stay in order.
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -22,13 +22,16 @@ from .._errors import (
     ResultError,
     VersionError,
     WireError,
+    name_nodes,
 )
-from .._features import FINISHED_LEVEL, STRICT_LEVEL, TYPED_LEVEL
+from .._features import FINISHED_LEVEL, MIGRATIONS_LEVEL, STRICT_LEVEL, TYPED_LEVEL
+from .._types import NodeId
 from ..group import in_thread
 from ._body import Body
 from ._fields import EXTEND, FIELDS, FieldTable, covers, first_unused
 from ._large import are_large, encode_if_large
 from ._methods import (
+    TRIAL,
     UPGRADE,
     Call,
     Command,
@@ -254,3 +257,57 @@ class Negotiator:
             await group.read_barrier()
         if not self._state.is_strict:
             error.args = (f"{error} ({changes_stay(self._machine)})",)
+
+
+# --- the version in use ---------------------------------------------------------------------------
+
+
+FORCE: Final = "force"
+"""The argument with which a client's upgrade tells the node to skip its version check. Replicas
+ignore it.
+"""
+
+
+def check_code_versions(name: str, version: int, members: Mapping[NodeId, int | None]) -> None:
+    """Reject an upgrade of the class `name` that would stop a member's replica.
+
+    Raises:
+        VersionError: a member is known to run older code.
+    """
+    older = [node for node, known in members.items() if known is not None and known < version]
+    if older:
+        raise VersionError(
+            f"{name} cannot be upgraded to version {version}: the code on {name_nodes(older)} is"
+            " older, and would stop. Deploy the new code there first. force=True upgrades all the"
+            " same. Nothing is in the log"
+        )
+
+
+async def upgrade_to(machine: Replicated, version: int, *, force: bool) -> int:
+    """Raise the version in use to `version`; see `Replicated.upgrade`."""
+    calls, name = machine._trioraft, type(machine).__name__
+    group = calls.check("upgrade")
+    group.loop_guard.check(f"{name}.upgrade")
+    if calls.state.version < version:
+        # The caller's view of the version and of the membership may be stale.
+        await group.retry(group.read_barrier)
+    if calls.state.version >= version:
+        await trio.lowlevel.checkpoint()
+        return calls.state.version
+    if not force:
+        check_code_versions(name, version, await group.code_versions())
+        if (level := machine._trioraft_upgrade_level(version)) > calls.state.level:
+            await calls.caller.negotiator.require_level(group, level, f"{name}.upgrade")
+
+    async def propose(**arguments: bool) -> int:
+        answer = await calls.caller.submit(group, Call(UPGRADE, version, arguments))
+        reached: int = open_answer(answer, machine.declared_errors, "upgrade", group.id)
+        return reached
+
+    arguments = {FORCE: True} if force else {}
+    # A replica at feature level 0 would mistake a trial for the real upgrade.
+    if machine._trioraft_migrates(version) and await calls.caller.negotiator.wait_level(
+        group, MIGRATIONS_LEVEL
+    ):
+        await propose(**arguments, **{TRIAL: True})
+    return await propose(**arguments)

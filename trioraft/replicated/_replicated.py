@@ -50,6 +50,7 @@ from ._methods import (
     fields_in_code,
 )
 from ._migrations import FIELDS_BODY, UPGRADE_BODY, Migrations, find_migrations
+from ._negotiation import upgrade_to
 from ._results import encode_locked, encode_unknown
 from ._snapshot_header import IS_NEW, header_of, read_header
 from ._state import (
@@ -73,7 +74,6 @@ from ._strict import (
     set_keyword,
 )
 from ._unknown import unknown_attributes
-from ._upgrade import upgrade_to
 from ._walks import Walker
 from .exchange import Exchange, answer_query, apply_entry
 from .values import UNCHANGING, Annotations, Copier, freeze_attributes
