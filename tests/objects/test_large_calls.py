@@ -14,6 +14,7 @@ from tests.group.test_walks import ROWS, Item, spying
 from tests.manager.cluster import eventually
 from trioraft import step
 from trioraft.client import _group
+from trioraft.group import _walks
 from trioraft.manager.service import _plans
 from trioraft.objects import Map, Queue, StoredValueError, _batches, _values, _watch
 from trioraft.replicated import _body, _by_name, _methods
@@ -198,7 +199,7 @@ async def test_a_worker_converts_off_the_loop_and_puts_the_job_back_if_cancelled
     async with two_nodes(Queue[list[Item]]) as world:
         (queue,) = world.objects
         await queue.put(ITEMS)
-        await cancel_at_thread(_values, queue.take)
+        await cancel_at_thread(_walks, queue.take)
         with spying((_values, "from_shared")) as seen:
             assert await queue.counts() == {"waiting": 1, "taken": 0, "dead": 0}
             async with queue.work() as job:

@@ -88,6 +88,8 @@ from ._walks import (
     LONG_BYTES as LONG_BYTES,
     Postponed as Postponed,
     in_thread as in_thread,
+    in_thread_if_large as in_thread_if_large,
+    in_thread_if_long as in_thread_if_long,
     is_large as is_large,
     is_long as is_long,
 )

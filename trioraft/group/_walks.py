@@ -18,6 +18,7 @@ from __future__ import annotations
 import gc
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager
+from functools import partial
 from time import perf_counter
 from typing import Any, Final, Protocol, TypeVar
 
@@ -218,3 +219,14 @@ async def in_thread(code: Callable[[], T]) -> T:
     async with walk_slot():
         with yielding_gil():
             return await trio.to_thread.run_sync(code, abandon_on_cancel=True)
+
+
+async def in_thread_if_large(code: Callable[..., T], value: Any, *rest: Any) -> T:
+    """Call `code`, in a worker thread if its first argument is large."""
+    run = partial(code, value, *rest)
+    return await in_thread(run) if is_large([value]) else run()
+
+
+async def in_thread_if_long(size: int, code: Callable[[], T]) -> T:
+    """Call `code`, which walks `size` encoded bytes, `in_thread` if that may take long."""
+    return await in_thread(code) if size > LONG_BYTES else code()

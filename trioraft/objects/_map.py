@@ -36,7 +36,7 @@ from .._errors import (
 )
 from .._features import ABORT_LEVEL, MAP_LEVEL, TTL_LEVEL
 from .._machine import ApplyContext
-from ..group import ROUND_SECONDS, Postponed, in_thread
+from ..group import ROUND_SECONDS, Postponed, in_thread, in_thread_if_large
 from ..replicated import (
     Body,
     Command,
@@ -92,7 +92,7 @@ from ._leases import (
     release_lease,
 )
 from ._quota import WithQuota, check_growth, check_room
-from ._values import Typed, decode_anywhere, encoding, specialize
+from ._values import Typed, encoding, specialize
 from ._watch import TypedWatch, Watch
 
 P = ParamSpec("P")
@@ -475,7 +475,7 @@ class Map(WithQuota, Generic[V]):
         """
         check_key(key)
         check_seconds("ttl", ttl, LEASE_MIN, LEASE_MAX)
-        put = await decode_anywhere(self._trioraft_encode, {key: value})
+        put = await in_thread_if_large(self._trioraft_encode, {key: value})
         await check_values(put)
         await require_level(self, "Map.ephemeral", TTL_LEVEL)
         async with hold_key(self, key, put[key], ttl) as version:
@@ -870,7 +870,7 @@ class _TypedMap(Typed, Map[V]):
             return None
         plain, version = found
         decode = self._trioraft_values.decode
-        return await decode_anywhere(decode, plain, key, version, REPAIR), version
+        return await in_thread_if_large(decode, plain, key, version, REPAIR), version
 
     @as_step(_scan_step)
     async def scan(
@@ -882,7 +882,7 @@ class _TypedMap(Typed, Map[V]):
         def decode_rows(page: list[tuple[str, Any, int]]) -> list[tuple[str, V, int]]:
             return [(key, decode(plain, key, at, REPAIR), at) for key, plain, at in page]
 
-        return await decode_anywhere(decode_rows, rows), end
+        return await in_thread_if_large(decode_rows, rows), end
 
     def watch(self, prefix: str = "", after: int | None = None) -> Watch[V]:
         return TypedWatch(self, prefix, after, self._trioraft_values)
@@ -966,7 +966,9 @@ async def find_batch(store: Map[V], name: str, keys: Iterable[str]) -> dict[str,
     await require_level(store, name)
     found = await store._read(store._trioraft_find, wanted)
     return (
-        await decode_anywhere(store._trioraft_decode, found) if isinstance(store, Typed) else found
+        await in_thread_if_large(store._trioraft_decode, found)
+        if isinstance(store, Typed)
+        else found
     )
 
 

@@ -37,6 +37,7 @@ from .._errors import (
     repr_of,
 )
 from .._features import LINE_LEVEL, QUEUE_CONTROL_LEVEL
+from ..group import in_thread_if_large
 from ..replicated import Body, NotYet, SortedDict, checked, command, of_library, query
 from ._collections import take_page
 from ._dispatch import Dispatch, LogClock
@@ -55,15 +56,7 @@ from ._leases import (
     release_lease,
 )
 from ._quota import WithQuota, check_room
-from ._values import (
-    StoredValueError,
-    Typed,
-    Values,
-    decode_anywhere,
-    decoding,
-    encoding,
-    specialize,
-)
+from ._values import StoredValueError, Typed, Values, decoding, encoding, specialize
 
 # NB: commands depend on these values, so changing one requires new versions of the commands.
 DELAY_MAX: Final = 10 * 365 * 86_400.0
@@ -726,7 +719,7 @@ class _TypedQueue(Typed, Queue[V]):
         )
         try:
             decode = self._trioraft_values.decode
-            body = await decode_anywhere(decode, job.body, job.id, None, advice)
+            body = await in_thread_if_large(decode, job.body, job.id, None, advice)
         except trio.Cancelled:
             await release_lease(partial(self.put_back, job.key), lease)  # noqa: ASYNC102  # shielded
             raise

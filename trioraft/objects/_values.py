@@ -21,7 +21,7 @@ from typing import Any, ClassVar, Final, TypeVar, cast
 
 from .._errors import WireError, repr_of
 from .._features import FINISHED_LEVEL
-from ..group import in_thread, is_large
+from ..group import in_thread_if_large
 from ..replicated import (
     Calls,
     Command,
@@ -268,12 +268,6 @@ class _ConvertingQuery(_Converting, Query[..., Any]):
     pass
 
 
-async def decode_anywhere(decode: Callable[..., T], plain: Any, *rest: Any) -> T:
-    """Call `decode`, in a worker thread if its first argument is large."""
-    run = functools.partial(decode, plain, *rest)
-    return await in_thread(run) if is_large([plain]) else run()
-
-
 def encoding(method: Command[..., Any], name: str) -> Any:
     """Return a command that converts its argument `name` before it is proposed."""
 
@@ -295,7 +289,7 @@ def decoding(method: Query[..., Any], decode: Callable[[Values, Any], Any]) -> A
     """Return a query whose result is passed through `decode`."""
 
     async def finish(values: Values, result: Awaitable[Any]) -> Any:
-        return await decode_anywhere(functools.partial(decode, values), await result)
+        return await in_thread_if_large(functools.partial(decode, values), await result)
 
     def call(machine: Any, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
         plain: Callable[..., Awaitable[Any]] = method.__get__(machine)

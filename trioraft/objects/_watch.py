@@ -18,8 +18,8 @@ import trio
 
 from .._errors import ConfigError, NotAllowedError, NotLeaderError, repr_of
 from .._features import MAP_LEVEL
-from ..group import QUIET, LocalGroup, in_thread, is_large
-from ..replicated import LIBRARY_PREFIX, in_thread_if_long, is_waiting, lock_in, open_answer
+from ..group import QUIET, LocalGroup, in_thread, in_thread_if_long, is_large
+from ..replicated import LIBRARY_PREFIX, is_waiting, lock_in, open_answer
 from ..replicated.exchange import PREFIX
 from ._collections import Change
 from ._values import Values

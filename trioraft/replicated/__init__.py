@@ -61,6 +61,7 @@ Modules:
 """
 
 from .._features import FINISHED_LEVEL as FINISHED_LEVEL
+from ..group import in_thread_if_long as in_thread_if_long
 from ._atomic import Transactor as Transactor
 from ._binding import (
     calls_of as calls_of,
@@ -91,11 +92,7 @@ from ._converting import (
     needs_fields as needs_fields,
 )
 from ._fields import covers as covers
-from ._large import (
-    are_large as are_large,
-    in_thread_if_long as in_thread_if_long,
-    pack_anywhere as pack_anywhere,
-)
+from ._large import are_large as are_large, pack_anywhere as pack_anywhere
 from ._methods import (
     LIBRARY_PREFIX as LIBRARY_PREFIX,
     QUERY_STEP as QUERY_STEP,

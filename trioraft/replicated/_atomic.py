@@ -22,11 +22,11 @@ from .._errors import (
 )
 from .._features import EXCHANGE_LEVEL
 from .._types import GroupId
-from ..group import LONG_BYTES
+from ..group import LONG_BYTES, in_thread_if_long
 from ..sessions import LoopGuard
 from ._caller import ObjectGroup
 from ._calls import Calls
-from ._large import encode_if_large, in_thread_if_long
+from ._large import encode_if_large
 from ._methods import QUERY_STEP, Call, CallCodec, Command, EncodedCall, Query
 from ._results import is_unknown, open_answer, version_of
 from ._steps import Step

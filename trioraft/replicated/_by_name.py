@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any, Final
 from .._errors import CommandFailedError, VersionError, WireError, repr_of
 from .._features import TYPED_LEVEL
 from .._platform import signature_of
+from ..group import in_thread_if_long
 from ._body import Body
-from ._large import encode_if_large, in_thread_if_long, pack_anywhere
+from ._large import encode_if_large, pack_anywhere
 from ._methods import LIBRARY_PREFIX, Call, Query, fields_in_code
 from ._results import encode_result, encode_unknown, is_unknown, open_answer
 from ._strict import changes_stay, keeps_changes

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 import outcome
 
-from ..group import LONG_BYTES, in_thread, is_large
+from ..group import in_thread, is_large
 from ._methods import Call, CallCodec, EncodedCall
 from .values import UNCHANGING
 
@@ -28,11 +28,6 @@ def are_large(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
         if type(value) not in UNCHANGING:
             return is_large(values)
     return False
-
-
-async def in_thread_if_long(size: int, code: Callable[[], T]) -> T:
-    """Call `code`, which walks `size` encoded bytes, `in_thread` if that may take long."""
-    return await in_thread(code) if size > LONG_BYTES else code()
 
 
 async def encode_if_large(call: Call) -> Call:

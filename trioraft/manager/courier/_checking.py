@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from ..._errors import BusyError, VersionError, WireError
+from ...group import in_thread_if_long
 from ...replicated import (
     Call,
     CallCodec,
@@ -19,7 +20,6 @@ from ...replicated import (
     check_step,
     convert_call,
     has_typed,
-    in_thread_if_long,
 )
 from ...replicated.exchange import (
     LIBRARY,

@@ -17,8 +17,8 @@ from ..._errors import (
 )
 from ..._features import LETTERS_LEVEL
 from ..._types import DIRECTORY, GroupId
-from ...group import driver_of
-from ...replicated import CallCodec, Replicated, calls_of, encode_library_error, in_thread_if_long
+from ...group import driver_of, in_thread_if_long
+from ...replicated import CallCodec, Replicated, calls_of, encode_library_error
 from ...replicated.exchange import (
     Exchange,
     MessageFailure,
