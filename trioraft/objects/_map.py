@@ -36,7 +36,7 @@ from .._errors import (
 )
 from .._features import ABORT_LEVEL, MAP_LEVEL, TTL_LEVEL
 from .._machine import ApplyContext
-from ..group import ROUND_SECONDS, Postponed, in_thread, in_thread_if_large
+from ..group import ROUND_SECONDS, Postponed, in_thread_if_large
 from ..replicated import (
     Body,
     Command,
@@ -476,7 +476,7 @@ class Map(WithQuota, Generic[V]):
         check_key(key)
         check_seconds("ttl", ttl, LEASE_MIN, LEASE_MAX)
         put = await in_thread_if_large(self._trioraft_encode, {key: value})
-        await check_values(put)
+        await in_thread_if_large(name_bad_value, put)
         await require_level(self, "Map.ephemeral", TTL_LEVEL)
         async with hold_key(self, key, put[key], ttl) as version:
             yield version
@@ -930,7 +930,7 @@ async def write_batch(
     try:
         return await store._trioraft_write(expected, put, delete, ttl)
     except WireError:
-        await check_values(put)
+        await in_thread_if_large(name_bad_value, put)
         raise
 
 
@@ -949,16 +949,9 @@ async def _write_large(store: Map[Any], name: str, arguments: tuple[Any, ...]) -
             calls.check(name), type(store)._trioraft_write, arguments, {}, convert
         )
     except WireError:
-        await check_values(put)
+        await in_thread_if_large(name_bad_value, put)
         raise
     return version
-
-
-async def check_values(put: dict[str, Any]) -> None:
-    if are_large((), put):
-        await in_thread(partial(name_bad_value, put))
-    else:
-        name_bad_value(put)
 
 
 async def find_batch(store: Map[V], name: str, keys: Iterable[str]) -> dict[str, tuple[V, int]]:

@@ -15,13 +15,20 @@ import trio
 
 from ..._errors import BusyError
 from ..._types import GroupKey
-from ...group import LONG_BYTES, Postponed, in_thread, is_long
+from ...group import LONG_BYTES, in_thread, is_long
 from ...replicated import Replicated
 from ...replicated.exchange import PREFIX
 from ...transport import Caller, Reply
 from ...wire import Ask, RequestKind
 
 T = TypeVar("T")
+
+
+class WalkNeeded(Exception):  # not an error
+    """Interrupts the checks of a request at a walk that is too long for the event loop."""
+
+    def __init__(self, walk: Callable[[], object]) -> None:
+        self.walk = walk
 
 
 class WalkFunction(Protocol):
@@ -34,11 +41,11 @@ class WalkFunction(Protocol):
         *rest: Any,
         **options: Any,
     ) -> T:
-        """Call a function that walks an encoded call, or raise `Postponed` if that takes long."""
+        """Call a function that walks an encoded call, or raise `WalkNeeded` if that takes long."""
 
 
 Submit: TypeAlias = Callable[[Caller, Ask, Reply, WalkFunction], None]
-"""Submits a request or fails its reply, unless it raises `Postponed`."""
+"""Submits a request or fails its reply, unless it raises `WalkNeeded`."""
 
 
 def _is_long(call: bytes) -> bool:
@@ -50,7 +57,7 @@ def _walk_if_short(
     function: Callable[..., T], machine: Replicated, data: bytes, /, *rest: Any, **options: Any
 ) -> T:
     if len(data) > LONG_BYTES and _is_long(data):
-        raise Postponed
+        raise WalkNeeded(partial(function, machine, data, *rest, **options))
     return function(machine, data, *rest, **options)
 
 
@@ -73,7 +80,7 @@ class _LongWalks:
         if not _is_long(data):
             return run()
         if key not in self._results:
-            raise Postponed(lambda: self._results.setdefault(key, run()))
+            raise WalkNeeded(lambda: self._results.setdefault(key, run()))
         result: T = self._results[key]
         return result
 
@@ -94,7 +101,7 @@ class LongChecks:
             try:
                 self._submit(caller, request, reply, _walk_if_short)
                 return
-            except Postponed:
+            except WalkNeeded:
                 pass
         if line is None:
             self._nursery.start_soon(self._serve, caller, request.group, name="check a request")
@@ -117,8 +124,8 @@ class LongChecks:
             try:
                 self._submit(caller, request, reply, walks)
                 return
-            except Postponed as postponed:
-                walk: Any = postponed.resume
+            except WalkNeeded as needed:
+                walk = needed.walk
             try:
                 await in_thread(walk)
             except Exception as error:  # noqa: BLE001  # passed to the client

@@ -9,7 +9,15 @@ import trio
 
 from ..._errors import BusyError, ConfigError, NotLeaderError, repr_of
 from ..._types import GroupId, Index
-from ...group import AppliedEntry, LocalGroup, RaftGroup, ReadLevel, driver_of, in_thread, is_large
+from ...group import (
+    AppliedEntry,
+    LocalGroup,
+    RaftGroup,
+    ReadLevel,
+    driver_of,
+    in_thread_if_large,
+    is_large,
+)
 from ...replicated import calls_of, convert_question
 from ...replicated.exchange import Handover
 from .._parts import NodeParts
@@ -67,8 +75,7 @@ async def _converted(group: RaftGroup, question: Any) -> Any:
     machine = object_of(group)
     if not calls_of(machine).checks_arguments:
         return question
-    convert = partial(convert_question, machine, question)
-    return await in_thread(convert) if is_large([question]) else convert()
+    return await in_thread_if_large(partial(convert_question, machine), question)
 
 
 async def _catch_up(parts: NodeParts, group_id: GroupId, after: Index) -> None:
@@ -150,8 +157,7 @@ async def tail(
         if not isinstance(entry, AppliedEntry):
             rows.append([entry.snapshot.index, entry.snapshot.term])
         elif entry.has_command and codec is not None:
-            encode = partial(codec.encode, entry.command)
-            command = await in_thread(encode) if is_large([entry.command]) else encode()
+            command = await in_thread_if_large(codec.encode, entry.command)
             rows.append([entry.index, entry.term, command])
         else:
             rows.append([entry.index, entry.term, None])

@@ -32,7 +32,7 @@ from ..._errors import (
 )
 from ..._features import OWNERS_LEVEL
 from ..._types import DIRECTORY, GroupKey, NodeId
-from ...group import LONG_BYTES, Postponed, RaftGroup, driver_of, in_thread, is_long
+from ...group import LONG_BYTES, RaftGroup, driver_of, in_thread, is_long
 from ...replicated import Replicated, calls_of, check_batched, check_call
 from ...replicated.exchange import Handover
 from ...sessions import (
@@ -56,7 +56,7 @@ from . import _plans, _reads
 from ._access import Access, covers
 from ._arguments import check_running, object_of, recreated_error, replica_of
 from ._converter import RequestConverter
-from ._long_checks import LongChecks, WalkFunction
+from ._long_checks import LongChecks, WalkFunction, WalkNeeded
 from ._methods import METHODS, Method
 
 _REPORTS: Final = frozenset(
@@ -248,7 +248,7 @@ class NodeService:
     def _submit(self, caller: Caller, request: Ask, reply: Reply, walk: WalkFunction) -> None:
         try:
             group, payload = self._find(caller, request, walk)
-        except Postponed:
+        except WalkNeeded:
             raise
         except Exception as error:  # noqa: BLE001  # the user's factory may raise anything
             reply.fail(error)
