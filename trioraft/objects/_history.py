@@ -11,14 +11,11 @@ All of this is replicated state, so the limits below cannot change without a new
 from __future__ import annotations
 
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from .._features import MAP_LEVEL
-from ..replicated import SortedDict, limits_at, logical_size, weigh
-from ._collections import PAGE_BYTES, PAGE_MAX, ChangesLostError, page_bytes_max
-
-if TYPE_CHECKING:
-    from ._map import Map
+from ..replicated import Calls, SortedDict, limits_at, logical_size, weigh
+from ._collections import PAGE_BYTES, PAGE_MAX, ChangesLostError
 
 CHANGES_MAX: Final = 4096
 CHANGES_BYTES_MAX: Final = 4 << 20
@@ -48,7 +45,18 @@ Summary = tuple[int, tuple[Range, ...], dict[str, int]]
 """The version after which evictions are covered, the ranges, and keys that are not merged yet."""
 
 
-def record(store: Map[Any], key: str, value: Any, index: int) -> int:
+class Changes(Protocol):
+    """The attributes of a `Map` that its history uses."""
+
+    _trioraft: Calls
+    _version: int
+    _changes: SortedDict[int, tuple[Any, ...]]
+    _changes_bytes: int
+    _trioraft_evicted: Summary | None
+    _trioraft_floor: int
+
+
+def record(store: Changes, key: str, value: Any, index: int) -> int:
     """Add a change by the command at `index`, and return its version. Call `trim` afterwards."""
     calls = store._trioraft
     if store._trioraft_floor:
@@ -70,7 +78,7 @@ def record(store: Map[Any], key: str, value: Any, index: int) -> int:
     return version
 
 
-def trim(store: Map[Any], kept: int = 1) -> None:
+def trim(store: Changes, kept: int = 1) -> None:
     """Evict the changes that exceed the limits, but not the last `kept` ones."""
     changes, size, level = store._changes, store._changes_bytes, store._trioraft.state.level
     count = len(changes)
@@ -126,7 +134,7 @@ def _merge(ranges: tuple[Range, ...], loose: dict[str, int]) -> tuple[Range, ...
     )
 
 
-def end_history(store: Map[Any], index: int, is_committed: bool) -> None:
+def end_history(store: Changes, index: int, is_committed: bool) -> None:
     """See `Map._trioraft_end_history`."""
     exchange = store._trioraft.state.exchange
     if exchange is not None and exchange.transactions.postpone_boundary(index, is_committed):
@@ -144,7 +152,9 @@ def end_history(store: Map[Any], index: int, is_committed: bool) -> None:
 # --- reading --------------------------------------------------------------------------------------
 
 
-def read_page(store: Map[Any], version: int, prefix: str) -> tuple[list[tuple[int, str, Any]], int]:
+def read_page(
+    store: Changes, version: int, prefix: str, size_max: int
+) -> tuple[list[tuple[int, str, Any]], int]:
     """Return the next changes after `version` under a prefix, and the last version scanned.
 
     Raises:
@@ -152,7 +162,7 @@ def read_page(store: Map[Any], version: int, prefix: str) -> tuple[list[tuple[in
     """
     _check_position(store, version, prefix)
     page: list[tuple[int, str, Any]] = []
-    size, size_max = 0, page_bytes_max(store)
+    size = 0
     for count, (number, change) in enumerate(store._changes.items_from(version + 1), 1):
         key = change[0]
         if key != _GAP and key.startswith(prefix):
@@ -166,7 +176,7 @@ def read_page(store: Map[Any], version: int, prefix: str) -> tuple[list[tuple[in
     return page, version
 
 
-def version_at(store: Map[Any], version: int, index: int) -> int:
+def version_at(store: Changes, version: int, index: int) -> int:
     """Advance `version` over the retained changes of the log entries up to `index`."""
     for number, change in store._changes.items_from(version + 1):
         if change[2:] > (index,):
@@ -175,7 +185,7 @@ def version_at(store: Map[Any], version: int, index: int) -> int:
     return version
 
 
-def _check_position(store: Map[Any], version: int, prefix: str) -> None:
+def _check_position(store: Changes, version: int, prefix: str) -> None:
     """Raise `ChangesLostError` unless all changes after `version` under a prefix are retained."""
     if store._version < version < store._trioraft_floor:
         raise ChangesLostError(

@@ -797,7 +797,8 @@ class Map(WithQuota, Generic[V]):
         """Return a page of changes, the last version scanned, the map's version, and the next
         expiry time.
         """
-        return *read_page(self, version, prefix), self._version, next_expiry(self)
+        page, scanned = read_page(self, version, prefix, page_bytes_max(self))
+        return page, scanned, self._version, next_expiry(self)
 
     @of_library(MAP_LEVEL, is_operation=False)
     @query(level="stale")
@@ -818,7 +819,9 @@ class Map(WithQuota, Generic[V]):
             expired_at: the log time of the caller's last `expire`, which this replica may lack.
             trioraft_quiet: after a sleep, a version up to which nothing changed under the prefix.
         """
-        page, scanned = read_page(self, max(version, trioraft_quiet or 0), prefix)
+        page, scanned = read_page(
+            self, max(version, trioraft_quiet or 0), prefix, page_bytes_max(self)
+        )
         # Nothing can expire in a locked map, and each attempt would take a place in its line.
         is_locked = self._trioraft.replica.lock()[0] is not None
         expires = next_expiry(self) if self._time >= expired_at and not is_locked else math.inf
@@ -1094,19 +1097,13 @@ def logged_time(store: Map[Any]) -> float:
 
 def estimate(store: Map[Any]) -> float:
     """Like `logged_time`, but a query gets this replica's estimate of the log's time."""
-    calls = store._trioraft
+    group, replica = store._trioraft.group, store._trioraft.replica
     if _is_logged(store):
         return logged_time(store)
     # One reading per query. A test cluster records it, and sets it to repeat the query.
-    if calls.group is not None and (
-        calls.replica.local is None or calls.replica.local[0] is not calls.replica._running
-    ):
-        calls.replica.local = calls.replica._running, calls.group.time()
-    return (
-        store._time
-        if calls.replica.local is None
-        else max(store._time, float(calls.replica.local[1]))
-    )
+    if group is not None and (replica.local is None or replica.local[0] is not replica._running):
+        replica.local = replica._running, group.time()
+    return store._time if replica.local is None else max(store._time, float(replica.local[1]))
 
 
 def _is_logged(store: Map[Any]) -> bool:
