@@ -6,6 +6,7 @@ The rules are checked on syntax trees, so no optional dependency has to be insta
 from __future__ import annotations
 
 import ast
+import graphlib
 import re
 import sys
 import tomllib
@@ -162,6 +163,66 @@ def test_no_layer_imports_private_modules_of_another() -> None:
         and len(each.target) > 1
         and each.target[0] != each.source.layer
         and each.target[1].startswith("_")
+    ]
+    assert offenders == []
+
+
+def imports_within(layer: str) -> dict[str, set[str]]:
+    """The files of `layer` that each of its files imports, even if only for types."""
+    names = {source.name for source in sources() if source.layer == layer}
+    found: dict[str, set[str]] = {name: set() for name in names}
+    for each in imports():
+        if each.is_internal and each.source.layer == layer:
+            path = "/".join(each.target)
+            found[each.source.name] |= {f"{path}.py", f"{path}/__init__.py"} & names
+    return found
+
+
+def test_the_modules_of_a_group_have_no_import_cycle() -> None:
+    graphlib.TopologicalSorter(imports_within("group")).prepare()  # the error lists a cycle
+
+
+def test_only_the_handles_of_a_group_import_its_driver() -> None:
+    users = {name for name, used in imports_within("group").items() if "group/_driver.py" in used}
+    handles = {"__init__", "_group", "_local_group", "_deprecated"}
+    assert users == {f"group/{name}.py" for name in handles}
+
+
+def test_a_group_uses_only_declared_hooks_of_its_state_machine() -> None:
+    """mypy checks their types, but would miss a use through `Any`."""
+    declared = {
+        node.name if isinstance(node, ast.FunctionDef) else ast.unparse(node.target)
+        for source in sources()
+        if source.name in {"_machine.py", "group/_object.py"}
+        for node in source.nodes
+        if isinstance(node, ast.FunctionDef | ast.AnnAssign)
+    }
+    offenders = [
+        f"{source.name}:{node.lineno} uses {node.attr}"
+        for source in sources()
+        if source.layer == "group"
+        for node in source.nodes
+        if isinstance(node, ast.Attribute)
+        and node.attr.startswith("_trioraft")
+        and node.attr not in declared
+    ]
+    assert offenders == []
+
+
+def test_groups_and_nodes_do_not_hide_an_object_from_mypy() -> None:
+    def hides(node: ast.AST) -> bool:
+        if isinstance(node, ast.Constant):  # for `getattr` and the like
+            return str(node.value).startswith("_trioraft")
+        untyped = r"(self\.)?_?(machine|hosted|object): (Final\[)?Any\b"
+        is_annotated = isinstance(node, ast.AnnAssign | ast.arg)
+        return is_annotated and re.match(untyped, ast.unparse(node)) is not None
+
+    offenders = [
+        f"{source.name}: {ast.unparse(node)}"
+        for source in sources()
+        if source.layer in {"group", "manager"}
+        for node in source.nodes
+        if hides(node)
     ]
     assert offenders == []
 
