@@ -24,11 +24,16 @@ Invariants:
 Modules:
 
 - API: `_group`, `_status`, `_local_group` (for replicated objects), `_deprecated`
-- execution: `_driver`, `_scheduler`, `_stepper`, `_inbox`, `_nursery`, `_startup`, `_context`
+- what a group may use: `_host` of its node, and `_object` of a replicated object
+- execution: `_driver`, `_scheduler`, `_stepper`, `_inbox`, `_nursery`
+- construction: `_components`, `_context`, `_startup`
 - state machine: `_applier`, `_queries`, `_parking`, `_views`, `_codec`, `_backlog`, `_walks`,
-  `_walk_slots`, `_entries`, `_numbering`, `snapshots`
+  `_entries`, `_numbering`, `snapshots`
 - requests: `_requests`, `_retries`, `_leadership`, `_levels`, `_tracing`
-- diagnosis: `_problems`, `_divergence`, `_state_check`, `_replay`
+- diagnosis: `_problems`, `_pending`, `_divergence`, `_state_check`, `_replay`
+
+They have no import cycle, not even for types. A component that calls back into its owner declares
+what it uses in a protocol.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ machine like a blocking one, so that only this group waits. That is the case:
 - while the state holds a large value that a small call could touch. A *survey* looks for one, a
   little after each batch, and the group returns to the event loop once it has found none.
 
+Code that can await needs no `Postponed`. It uses `in_thread_if_large` for a value, and
+`in_thread_if_long` for bytes. Hot paths test the size themselves, which saves a coroutine.
+
 All of this is local to a replica, and has no effect on results. `replicated._walks` has the
 object's side, which keeps the method bodies of most classes on the event loop.
 """

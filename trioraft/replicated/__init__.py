@@ -8,10 +8,11 @@ The path of a command, ``await counter.add(5)``:
 
 1. `Command` checks that the object is in a group and that the arguments match the signature.
 2. `ObjectCaller.propose` selects the method body for the version in use, and packs the arguments
-   into a `Call`.
+   into a `Call`. Its `Negotiator` checks that all replicas can apply that.
 3. `ObjectCaller.submit` proposes the call through a session, which retries it and lets the group
    deduplicate it. `CallCodec` encodes the log entry.
-4. Once the entry is committed, `Replicated.apply` runs the body on every replica.
+4. Once the entry is committed, `Replicated.apply` finds the body on every replica, and
+   `ObjectReplica.run` runs it.
 5. The return value or exception is encoded as bytes.
 6. The leader's result goes back to the caller, where `open_answer` returns or raises it.
 
@@ -40,9 +41,11 @@ Modules:
 - `_constraints`: checks the constraints in the annotation of a parameter.
 - `_bytecode`: finds out what the methods of a class may do.
 - `_methods` and `_body`: `@command` and `@query`, and the functions that they wrap.
+- `_calls`: what the library keeps for one object, in three parts: `state`, `replica` and `caller`.
+- `_replica`: the library's replicated state, and running method bodies on a replica.
 - `_caller`: the path from a call to the group, and back.
+- `_negotiation`: the feature level, fields, strictness and version that a caller needs.
 - `_large` and `_walks`: keep long walks off the event loop, at the caller and on a replica.
-- `_calls`: the library's state for one object, and running its method bodies.
 - `_batches`: which classes take batches of calls, and batches of queries.
 - `_strict`: how a group becomes strict.
 - `_journal` and `_journaled`: the undo journal of a strict group.
@@ -55,7 +58,7 @@ Modules:
 - `_steps` and `_atomic`: `step` and `atomically`, the API of transactions.
 - `_waiting`: queries that wait for a command.
 - `_by_name`: calls from a program that does not have the class.
-- `_upgrade` and `_migrations`: the caller's and the replica's side of a version upgrade.
+- `_migrations`: the replica's side of a version upgrade.
 - `_unknown`: detects snapshot attributes that the class no longer sets.
 - `_mistakes`: messages for state that is used outside a command or query.
 """

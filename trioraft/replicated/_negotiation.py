@@ -2,7 +2,7 @@
 
 A caller's view of the group's feature level, fields (`_fields`) and strictness (`_strict`) may lag.
 `Negotiator` refreshes it when a call needs more, and logs the entries that must precede the call.
-Its locks are fair, so the calls that wait for one stay in order.
+Its locks are fair, so the calls that wait for one stay in order. `upgrade_to` raises the version.
 """
 
 from __future__ import annotations
