@@ -23,11 +23,11 @@ from trioraft.replicated import (
     _atomic,
     _body,
     _caller,
-    _calls,
     _checking,
     _journal,
     _methods,
     _migrations,
+    _replica,
     _replicated,
     calls_of,
 )
@@ -154,8 +154,8 @@ WALKS = (
     *((_body, name) for name in ("pack", "unpack", "check_depth")),
     *((_methods, name) for name in ("encode_value", "decode_value")),
     (_values, "logical_size"),
-    (_calls, "encode_result"),
-    (_calls, "copy_or_encode"),
+    (_replica, "encode_result"),
+    (_replica, "copy_or_encode"),
     (_caller, "open_answer"),
 )
 
@@ -281,7 +281,7 @@ async def test_nothing_reads_the_state_between_a_body_and_its_large_result():
     async with two_nodes(Stock) as world:
         stock, replica = world.objects[0], world.replica(1)
         before = await stock.store(ROWS)
-        with spying((_calls, "encode_result"), gate=(gate := Gate())):
+        with spying((_replica, "encode_result"), gate=(gate := Gate())):
             taken = world.start(stock.take)
             await gate.reached.wait()
             read, saved = world.start(replica.machine.read), world.start(replica.snapshot)

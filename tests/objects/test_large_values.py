@@ -9,7 +9,7 @@ from tests.clocks import Gate
 from tests.group.test_walks import ROWS, Item, applier_of, returns_to_loop, spying
 from tests.manager.cluster import eventually
 from trioraft.objects import Map, _values, _watch
-from trioraft.replicated import _calls, _methods
+from trioraft.replicated import _methods, _replica
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
@@ -48,7 +48,7 @@ async def test_many_values_that_are_large_only_together_are_read_off_the_loop():
         (store,), items = world.objects, {str(number): ROWS[:500] for number in range(30)}
         await store.put_many(items)
         assert await returns_to_loop(world, store.count)
-        with spying((_calls, "encode_result")) as seen:
+        with spying((_replica, "encode_result")) as seen:
             assert await store.get_many(items) == items
         assert seen == {"encode_result": False}
         assert applier_of(world).walk is None
