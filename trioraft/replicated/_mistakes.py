@@ -26,6 +26,7 @@ from ._unknown import assigned_by_methods
 from .values import SortedDict, annotated_attributes, freeze_attributes
 
 if TYPE_CHECKING:
+    from ._calls import Calls
     from ._replicated import Replicated
 
 T = TypeVar("T", bound="Replicated")
@@ -137,7 +138,7 @@ def _watched(kind: type, attribute: str, function: Callable[..., Any]) -> Callab
         count += 1
         if count >= _CALLS_MAX and vars(kind).get(attribute) is method:
             type.__setattr__(kind, attribute, function)
-        calls = getattr(args[0], "_trioraft", None) if args else None
+        calls: Calls | None = getattr(args[0], "_trioraft", None) if args else None
         if calls is None or calls.replica._running is not None or calls.group is None:
             return function(*args, **kwargs)
         machine, name = args[0], function.__qualname__
