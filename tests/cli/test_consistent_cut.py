@@ -56,7 +56,7 @@ def account(nodes: Nodes, target: int | str) -> Account:
 
 
 def exchange(nodes: Nodes, group_id: int) -> Any:
-    return calls_of(nodes.any.get_group(group_id).machine).exchange
+    return calls_of(nodes.any.get_group(group_id).machine).state.exchange
 
 
 async def add(nodes: Nodes, target: int | str, members: Iterable[int] | None = None) -> None:

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Final
 
 from ._caller import ObjectCaller, ObjectGroup
 from ._replica import ObjectReplica, ReplicatedState
-from .exchange import Exchange
 
 if TYPE_CHECKING:
     from ._replicated import Replicated
@@ -26,10 +25,6 @@ class Calls:
         """Local to this replica, and used in the thread that applies commands."""
         self.caller: Final = ObjectCaller(self, machine)
         """Local to the calling process, and used on its event loop."""
-
-    @property
-    def exchange(self) -> Exchange | None:
-        return self.state.exchange
 
     @property
     def checks_arguments(self) -> bool:

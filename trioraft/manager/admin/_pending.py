@@ -25,7 +25,7 @@ _GROUPS_PER_SECOND: Final = 1000
 
 def has_exchange(machine: StateMachine) -> bool:
     """Whether a state machine has ever taken part in a timer, a message or a transaction."""
-    return isinstance(machine, Replicated) and calls_of(machine).exchange is not None
+    return isinstance(machine, Replicated) and calls_of(machine).state.exchange is not None
 
 
 def report_pending(watch: PendingWatch) -> dict[str, Any]:
