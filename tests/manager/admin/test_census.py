@@ -90,7 +90,7 @@ async def test_live_members_that_lack_the_replica(virtual_time: None) -> None:
 async def test_a_group_that_no_node_has_opened(
     virtual_time: None, monkeypatch: pytest.MonkeyPatch, is_announced: bool
 ) -> None:
-    monkeypatch.setattr(_census, "_LEVEL", 2 if is_announced else 99)
+    monkeypatch.setattr(_census, "CENSUS_LEVEL", 2 if is_announced else 99)
     without = set[int]()
     async with placing(3, without_jobs=without) as cluster:
         group = await create(cluster, replicas=1)

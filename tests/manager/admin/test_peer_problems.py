@@ -69,7 +69,7 @@ async def test_a_corrupt_replica_is_shown_on_a_node_without_the_group(virtual_ti
 async def test_a_failed_replica_of_a_named_group(
     virtual_time: None, monkeypatch: pytest.MonkeyPatch, is_announced: bool
 ) -> None:
-    monkeypatch.setattr(_peer_problems, "_LEVEL", 5 if is_announced else 99)
+    monkeypatch.setattr(_peer_problems, "PEER_PROBLEMS_LEVEL", 5 if is_announced else 99)
     without = set[int]()
     async with placing(4, without_jobs=without) as cluster:
         assert (await create(cluster)).nodes == (1, 2, 3)

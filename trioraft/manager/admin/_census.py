@@ -10,7 +10,7 @@ A replica counts towards a majority if its node is live, has vouched for it, and
 - A replica that has a leader is never faulty.
 - An election, a creation or a move gets a grace period. A missing or failed replica does not.
 - A group that is moving has a majority if its old or its new members have one.
-- Nodes below `_LEVEL` send nothing. For them, the directory's list of their classes has to do.
+- Nodes below `CENSUS_LEVEL` send nothing. The directory's list of their classes has to do.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from typing import Final, cast
 import attrs
 import trio
 
+from ..._features import CENSUS_LEVEL
 from ..._types import DIRECTORY, GroupId, NodeId
 from ...client import PLACED_IDS
 from ...group import Trouble
@@ -36,8 +37,6 @@ from ..placement._directory import Directory, joiners
 from ._monitor import GroupProblem, HealthMonitor
 from ._peer_problems import PeerProblems
 from ._zones import Exposures
-
-_LEVEL: Final = 2
 
 # These are in election timeouts.
 _INTERVAL: Final = 0.2
@@ -292,7 +291,7 @@ class Census:
                 self._sent[peer] = incarnation, message, due
 
     def _understands(self, peer: NodeId) -> bool:
-        return min(self._peers.level_of(each) or 0 for each in (peer, self._me)) >= _LEVEL
+        return min(self._peers.level_of(each) or 0 for each in (peer, self._me)) >= CENSUS_LEVEL
 
     def _message_of(self, peer: NodeId) -> ReplicaFaults | None:
         """Return the last message of a live peer's current process."""

@@ -15,6 +15,7 @@ from typing import Final
 import trio
 
 from ..._errors import name_nodes, printable
+from ..._features import PEER_PROBLEMS_LEVEL
 from ..._types import NodeId
 from ...observe import Event, Instrument, PeerLiveness
 from ...wire import NO_GROUP, Envelope, NodeProblems
@@ -22,8 +23,6 @@ from .._config import NodeContext
 from .._peers import Peers
 from ._format import Problem
 from ._monitor import HealthMonitor
-
-_LEVEL: Final = 5
 
 _EXPIRY: Final = 4
 """Election timeouts for which a message holds. The one that withdraws it may be lost."""
@@ -62,7 +61,7 @@ class PeerProblems(Instrument):
 
     def _is_listening(self, peer: NodeId) -> bool:
         level = min(self._peers.level_of(each) or 0 for each in (peer, self._given.node_id))
-        return self._peers.is_live(peer) and level >= _LEVEL
+        return self._peers.is_live(peer) and level >= PEER_PROBLEMS_LEVEL
 
     def hear(self, peer: NodeId, message: NodeProblems) -> None:
         before = self._heard.get(peer)
