@@ -149,8 +149,9 @@ class EntryRunner:
                     *(self._key.group_id, last),
                 )
             self._applier.numbers.end_history(entry.index, boundary)
-            if self._object and self._object.end_history(entry.index, boundary.is_committed):
+            if self._object and (end_history := self._object.end_history):
                 self._applier.uses += 1
+                end_history(entry.index, boundary.is_committed)
         return entry.index, None
 
     def run_command(self, entry: Entry, payload: bytes) -> Result:

@@ -57,9 +57,10 @@ class HostedObject(Protocol):
     def walker(self) -> Walkable:
         """Return the object's side of long walks."""
 
-    def end_history(self, index: Index, is_committed: bool) -> bool:
-        """Apply the boundary of a restore or a forced recovery, at `index`. Return whether the
-        state may have changed.
+    @property
+    def end_history(self) -> Callable[[Index, bool], None] | None:
+        """Applies the boundary of a restore or a forced recovery, given its index and
+        `Boundary.is_committed`. None if a boundary does not change this type's state.
         """
 
     def pending(self, keys: Collection[str]) -> Pending | None:

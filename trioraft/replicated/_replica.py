@@ -329,7 +329,6 @@ class ObjectReplica:
     def has_settings(self) -> bool:
         return hasattr(self._machine, "_trioraft_has_settings")
 
-    def end_history(self, index: Index, is_committed: bool) -> bool:
-        if (hook := getattr(self._machine, "_trioraft_end_history", None)) is not None:
-            hook(index, is_committed)
-        return hook is not None
+    @property
+    def end_history(self) -> Callable[[Index, bool], None] | None:
+        return getattr(self._machine, "_trioraft_end_history", None)

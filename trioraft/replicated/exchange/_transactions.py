@@ -415,10 +415,9 @@ class Transactions:
         self._machine._trioraft.replica.notify(at.index, UNLOCKED)
         if is_committed:
             self._commit(at, lock)
-        if boundary is not None:
+        if boundary is not None and (end_history := self._machine._trioraft.replica.end_history):
             # The lost history may not have had this commit.
-            store: Any = self._machine
-            store._trioraft_end_history(boundary[0], boundary[1] and not is_committed)
+            end_history(boundary[0], boundary[1] and not is_committed)
 
     def _commit(self, at: ApplyContext, lock: Lock) -> None:
         machine, state = self._machine, self._machine._trioraft.state
