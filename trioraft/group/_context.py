@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 @attrs.frozen
 class Shared:
-    """The objects that most components of a replica need. Created by the driver."""
+    """The objects that most components of a replica need. Created by `Components`."""
 
     key: GroupKey
     machine: StateMachine

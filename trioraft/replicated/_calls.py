@@ -22,7 +22,7 @@ class Calls:
         self.state: Final = ReplicatedState()
         """Equal on all replicas at the same index."""
         self.replica: Final = ObjectReplica(machine, self.state)
-        """Local to this replica, and used in the thread that applies commands."""
+        """Local to this replica. It runs the method bodies."""
         self.caller: Final = ObjectCaller(self, machine)
         """Local to the calling process, and used on its event loop."""
 

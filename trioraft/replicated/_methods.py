@@ -4,7 +4,7 @@ The decorators replace a method by a descriptor. Calling it returns an awaitable
 arguments to the group; the original function, the *body*, runs on the replicas. A command keeps one
 body for each version that can still appear in the log (`Command.version`).
 
-`_caller` sends the calls, and `_calls` runs the bodies.
+`_caller` sends the calls, and `_replica` runs the bodies.
 """
 
 from __future__ import annotations
