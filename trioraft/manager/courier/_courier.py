@@ -40,7 +40,7 @@ class _LetterCounts(NamedTuple):
     dropped: int
 
 
-class _Survey(NamedTuple):
+class _PendingWork(NamedTuple):
     channels: list[str]
     """The keys of those that have changed."""
     timers: tuple[bool, float] | None
@@ -85,8 +85,8 @@ class Courier:
             with trio.move_on_at(deadline):
                 await self._wakeup.wait()
 
-    def _survey(self, is_first: bool, exchange: Exchange) -> _Survey:
-        return _Survey(
+    def _survey(self, is_first: bool, exchange: Exchange) -> _PendingWork:
+        return _PendingWork(
             exchange.channels.take_changed(everything=is_first),
             self._firing.survey(exchange),
             exchange.needs_tick,
@@ -98,7 +98,7 @@ class Courier:
             ),
         )
 
-    def _log_failures(self, survey: _Survey) -> None:
+    def _log_failures(self, survey: _PendingWork) -> None:
         count = 0 if self._failed is None else survey.failed - self._failed
         self._failed = survey.failed
         for _, what, class_name, text in survey.failures[-count:] if count > 0 else ():
