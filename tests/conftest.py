@@ -8,9 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from trioraft.manager._final_snapshots import FinalSnapshots
-
-pytest_plugins = ["tests.clocks", "tests.limits", "tests.seeds", "tests.selection"]
+pytest_plugins = ["tests.clocks", "tests.crashes", "tests.limits", "tests.seeds", "tests.selection"]
 
 # Temporary directories may be on tmpfs, which nodes would warn about.
 os.environ["TRIORAFT_ALLOW_TMPFS"] = "1"
@@ -20,25 +18,6 @@ def pytest_collection_finish() -> None:
     """Freeze the collected test items, so that garbage collections do not scan them again."""
     gc.collect()
     gc.freeze()
-
-
-_ADD_FINAL_SNAPSHOT = FinalSnapshots.add
-
-
-@pytest.fixture(autouse=True, scope="session")
-def _stops_stand_for_crashes() -> Iterator[None]:
-    """Keep the nodes of this process from taking snapshots when they stop. Tests stop a node to
-    simulate a crash, or to make it replay its log.
-    """
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(FinalSnapshots, "add", lambda *_: None)
-        yield
-
-
-@pytest.fixture
-def final_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the nodes of this process take snapshots when they stop, as they do outside tests."""
-    monkeypatch.setattr(FinalSnapshots, "add", _ADD_FINAL_SNAPSHOT)
 
 
 @pytest.fixture(autouse=True, scope="session")

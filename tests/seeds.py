@@ -39,7 +39,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--seeds",
         type=int,
         default=0,
-        help="run each test that takes `seed` or `virtual_time` with the seeds from 1 to this",
+        help="run each selected test with the seeds from 1 to this",
     )
 
 
@@ -73,7 +73,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     count: int = metafunc.config.getoption("--seeds")
     marks = metafunc.definition.iter_markers("parametrize")
     has_own = any("seed" in str(mark.args[0]) for mark in marks)
-    if count and "seed" in metafunc.fixturenames and not has_own:
+    if count and not has_own:
         metafunc.parametrize("seed", range(1, count + 1), indirect=True)
 
 

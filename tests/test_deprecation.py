@@ -76,6 +76,7 @@ async def test_the_warning_names_the_replacement_and_the_users_line():
             assert await group.insist(group.read_barrier) > 0
 
 
+@pytest.mark.real
 def test_a_blocking_proxy_warns_in_the_callers_thread():
     with trioraft.blocking.open_manager(**lone_node()) as manager:
         group = manager.add_group(1, Counter(), members={1})
@@ -85,6 +86,7 @@ def test_a_blocking_proxy_warns_in_the_callers_thread():
             assert group.inbox is not None
 
 
+@pytest.mark.real
 def test_an_asyncio_proxy_warns_in_the_callers_task():
     async def main():
         async with trioraft.open_manager(**lone_node()) as manager:
@@ -96,6 +98,7 @@ def test_an_asyncio_proxy_warns_in_the_callers_task():
     asyncio.run(main())
 
 
+@pytest.mark.real
 def test_a_proxy_warns_when_a_deprecated_property_is_set(tmp_path):
     address = f"unix:{tmp_path}/s"
     arguments = node(tmp_path / "data", server=trioraft.RpcServerConfig(bind_addr=address))

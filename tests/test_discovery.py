@@ -60,6 +60,7 @@ def test_a_caller_that_wants_another_cluster_never_gets_the_dev_cluster(tmp_path
         assert discover().source == "default"
 
 
+@pytest.mark.real
 def test_a_second_announcement_leaves_the_first():
     with announce(DEV):
         with pytest.raises(ConfigError, match=r"already running \(pid 1234, at 127.0.0.1:7001\)"):

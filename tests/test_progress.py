@@ -9,6 +9,8 @@ import trio
 
 from tests import progress
 
+pytestmark = pytest.mark.real
+
 WORK = "import time\nend = time.monotonic() + 1\nwhile time.monotonic() < end: pass\nprint('done')"
 
 

@@ -17,7 +17,7 @@ import trio.testing
 
 import trioraft
 from tests import progress
-from tests.clocks import run_virtual
+from tests.clocks import virtual
 from tests.manager.cluster import running_cluster
 from trioraft import GroupConfig
 from trioraft.objects import Lock
@@ -69,7 +69,8 @@ def steps_of(seed):
             await scenario()
         trio.lowlevel.remove_instrument(steps)
 
-    run_virtual(seed, traced)
+    with virtual(seed):
+        trio.run(traced)
     return steps.seen
 
 
@@ -95,11 +96,12 @@ def test_a_seed_repeats_it_in_another_process(seed, hash_seed):
     assert int(done.stdout) == checksum_of(seed)
 
 
-async def test_the_fixture_enters_the_virtual_world(virtual_time):
+async def test_the_fixture_enters_the_virtual_world():
     await trio.sleep(3600)
     assert time.time() == EPOCH + 3600
 
 
+@pytest.mark.real
 async def test_virtual_time_waits_for_trio_path(virtual_time, tmp_path):
     with virtual_world(2):  # leaving a world must not undo another
         pass
@@ -112,6 +114,7 @@ async def test_virtual_time_waits_for_trio_path(virtual_time, tmp_path):
     writer.join()
 
 
+@pytest.mark.real
 async def test_a_module_that_is_first_imported_in_the_world_gets_the_real_clock_back(
     tmp_path, monkeypatch
 ):

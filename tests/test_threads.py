@@ -11,6 +11,8 @@ import trio.testing
 from trioraft import _fairness
 from trioraft._fairness import yield_gil_for, yielding_gil
 
+pytestmark = pytest.mark.real
+
 
 class Clock:
     """A fake `time` module. Each loop iteration and each pause takes a millisecond."""

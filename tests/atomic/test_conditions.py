@@ -28,7 +28,7 @@ class Similar(Map[int]):
 
 @pytest.mark.parametrize("is_first", [True, False])
 @pytest.mark.parametrize(("kind", "value"), [(Map, 7), (Map[Order], TEA), (Similar, 7)])
-async def test_a_failed_condition_undoes_all_steps(virtual_time, kind, value, is_first):
+async def test_a_failed_condition_undoes_all_steps(kind, value, is_first):
     async with two_nodes(*[kind, Account][:: 1 if is_first else -1]) as world:
         store, ada = world.objects[:: 1 if is_first else -1]
         await store.put("a", value)
@@ -57,7 +57,7 @@ async def test_a_failed_condition_undoes_all_steps(virtual_time, kind, value, is
         assert await world.client.atomically(step(store.put_if, "b", value, 0).or_abort()) == (6,)
 
 
-async def test_a_sharded_map_and_the_step_that_it_was_made_from(virtual_time):
+async def test_a_sharded_map_and_the_step_that_it_was_made_from():
     async with two_nodes(Map, Map) as world:
         store = ShardedMap(world.objects)
         puts, missing = [step(store.put, key, 1) for key in "abcdef"], step(store.delete, "x")
@@ -82,7 +82,7 @@ def test_other_methods_and_overrides_are_rejected():
             step(method, "a").or_abort()
 
 
-async def test_a_group_below_the_feature_level_is_left_unchanged(virtual_time):
+async def test_a_group_below_the_feature_level_is_left_unchanged():
     with patch("trioraft._features.FEATURE_LEVEL", 4):
         async with two_nodes(Account, Map) as world:
             (ada, store), before = world.objects, world.log_ends()

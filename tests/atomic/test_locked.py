@@ -15,7 +15,7 @@ from .kit import Account, Overdrawn, two_nodes
 
 
 @pytest.mark.parametrize("caller", ["client", "member", "other node"])
-async def test_calls_wait_for_the_lock_and_see_its_result(virtual_time, caller):
+async def test_calls_wait_for_the_lock_and_see_its_result(caller):
     async with two_nodes(Account, Account) as world:
         place = {"client": world.client, "member": world.node_of(1)}.get(caller)
         ada = (place or world.node_of(2)).open(1, Account)
@@ -41,7 +41,7 @@ async def test_calls_wait_for_the_lock_and_see_its_result(virtual_time, caller):
         assert isinstance(failing[0], trioraft.CommandFailedError)
 
 
-async def test_a_command_that_waited_is_not_undone_by_its_error(virtual_time):
+async def test_a_command_that_waited_is_not_undone_by_its_error():
     async with two_nodes(Account, Account) as world:
         moved = await world.lock(*world.transfer(5))
         failing = world.start(world.objects[0].add, -6)
@@ -51,7 +51,7 @@ async def test_a_command_that_waited_is_not_undone_by_its_error(virtual_time):
         assert await world.objects[0].get() == -1
 
 
-async def test_a_watch_gets_only_committed_changes_and_promptly(virtual_time):
+async def test_a_watch_gets_only_committed_changes_and_promptly():
     async with two_nodes(Map, Account) as world:
         users, bob = world.objects
         watch = users.watch(after=0)
@@ -65,7 +65,7 @@ async def test_a_watch_gets_only_committed_changes_and_promptly(virtual_time):
         assert change == [(1, "yes", 1)]
 
 
-async def test_a_command_that_only_just_fits_into_an_entry_waits_too(virtual_time):
+async def test_a_command_that_only_just_fits_into_an_entry_waits_too():
     config = trioraft.GroupConfig(entry_bytes_max=4096)
     async with two_nodes(Map, Account, group_config=config) as world:
         users, bob = world.objects
@@ -96,7 +96,7 @@ class Wallet(trioraft.Replicated):
         return self.euros
 
 
-async def test_an_upgrade_waits_in_line_and_later_steps_use_the_new_version(virtual_time):
+async def test_an_upgrade_waits_in_line_and_later_steps_use_the_new_version():
     async with two_nodes(Wallet, Account) as world:
         wallet, bob = world.objects
         moved = await world.lock(*world.transfer(5))
@@ -109,7 +109,7 @@ async def test_an_upgrade_waits_in_line_and_later_steps_use_the_new_version(virt
         assert await world.client.atomically(step(wallet.add, 1), step(bob.get)) == (600, 15)
 
 
-async def test_nobody_starves_among_back_to_back_transactions(virtual_time):
+async def test_nobody_starves_among_back_to_back_transactions():
     async def repeat(steps):
         while True:
             await world.client.atomically(*steps)
@@ -124,7 +124,7 @@ async def test_nobody_starves_among_back_to_back_transactions(virtual_time):
         assert not any(loops)
 
 
-async def test_a_cancelled_transaction_still_ends_as_a_whole(virtual_time):
+async def test_a_cancelled_transaction_still_ends_as_a_whole():
     async with two_nodes(Account, Account) as world:
         world.cluster.network.cut(1, 2)
         with trio.move_on_after(1) as scope:
@@ -134,7 +134,7 @@ async def test_a_cancelled_transaction_still_ends_as_a_whole(virtual_time):
         assert [await each.get() for each in world.objects] == [5, 15]
 
 
-async def test_an_unreachable_participant_aborts_the_transaction(virtual_time):
+async def test_an_unreachable_participant_aborts_the_transaction():
     async with two_nodes(Account, Account) as world:
         moved = await world.lock(*world.transfer(5))
         await eventually(lambda: moved)
@@ -142,7 +142,7 @@ async def test_an_unreachable_participant_aborts_the_transaction(virtual_time):
         assert await world.objects[0].get() == 10
 
 
-async def test_losing_the_coordinator_leaves_the_outcome_unknown(virtual_time):
+async def test_losing_the_coordinator_leaves_the_outcome_unknown():
     async with two_nodes(Account, Account, patience=3) as world:
         moved = await world.lock(*world.transfer(5))
         command = world.start(world.objects[0].add, 1)
@@ -154,7 +154,7 @@ async def test_losing_the_coordinator_leaves_the_outcome_unknown(virtual_time):
             assert f"group 1 has accepted the {what}" in str(error)
 
 
-async def test_a_full_line_rejects_calls(virtual_time, monkeypatch):
+async def test_a_full_line_rejects_calls(monkeypatch):
     monkeypatch.setattr("trioraft.replicated.exchange._exchange.LINE_MAX", 1)
     async with two_nodes(Account, Account) as world:
         ada = world.objects[0]

@@ -65,7 +65,7 @@ async def test_a_barrier_waits_for_the_outcome(commits, kind):
         assert await results(reads) == [(10 + 5 * commits, True)] * 2
 
 
-async def test_a_barrier_waits_for_a_commit_that_runs_in_a_thread(virtual_time):
+async def test_a_barrier_waits_for_a_commit_that_runs_in_a_thread():
     class Slow(ThreadAccount):
         @command
         def add(self, amount):
@@ -152,7 +152,7 @@ async def test_a_watch_may_start_at_a_version_that_the_transaction_returns(commi
             assert result == 1 if commits else isinstance(result, trioraft.ConfigError)
 
 
-async def test_a_step_does_not_overtake_the_start_of_a_watch(virtual_time, monkeypatch):
+async def test_a_step_does_not_overtake_the_start_of_a_watch(monkeypatch):
     async def ask_slowly(*arguments):
         await trio.sleep(1)
         return await ask(*arguments)

@@ -93,6 +93,7 @@ async def test_a_lock_and_its_line_move_to_new_members_in_a_snapshot(commits, mo
         assert [nodes[3].group(id).machine.money for id in (1, 2)] == [11 + 5 * commits] * 2
 
 
+@pytest.mark.usefixtures("crashes")
 @pytest.mark.parametrize("end", ["quit", "crash"])
 async def test_a_lock_and_its_line_survive_a_restart(commits, end):
     async with replicas(nodes=1, groups=3, machine=Account) as world:
@@ -166,6 +167,7 @@ async def test_a_deleted_participant_does_not_keep_the_others_locked(commits):
         assert await ada.get() == 10 + 5 * commits
 
 
+@pytest.mark.usefixtures("crashes")
 async def test_a_restored_transaction_ends_in_all_its_groups(commits, tmp_path):
     async with cut.bank(1, 2, 3) as old, trio.open_nursery() as nursery:
         await hold(old.any.get_group(3), 10)
@@ -228,7 +230,7 @@ async def test_data_commands_wait_and_a_watch_outlasts_its_timeout(commits, cli,
 
 
 @pytest.mark.parametrize("words", ["get a", "scan", "put a 1", "delete a"])
-async def test_a_data_command_that_times_out_names_the_transaction(virtual_time, cli, words):
+async def test_a_data_command_that_times_out_names_the_transaction(cli, words):
     async with pair(Map) as (world, _), prepared(world, True, put):
         for group in 1, 2:
             ran = await cli(world, *words.split(), "--group", group, "--timeout", 1)
@@ -261,7 +263,7 @@ async def orphan(kind):
             yield world
 
 
-async def test_a_new_client_reaches_an_orphan(virtual_time):
+async def test_a_new_client_reaches_an_orphan():
     async with orphan(Payer) as world, connect(world.cluster, 2) as client:
         bob = client.open(2, Payer)
         assert await bob.affords(Order(Decimal(10)))
@@ -271,7 +273,7 @@ async def test_a_new_client_reaches_an_orphan(virtual_time):
         assert not paid
 
 
-async def test_an_orphan_accepts_messages_and_is_settled(virtual_time, cli):
+async def test_an_orphan_accepts_messages_and_is_settled(cli):
     async with orphan(Account) as world:
         await world.objects[3].send(1)
         await eventually(lambda: not world.replica(4).status().pending["messages"])
@@ -281,7 +283,7 @@ async def test_an_orphan_accepts_messages_and_is_settled(virtual_time, cli):
         assert await world.objects[1].get() == 16
 
 
-async def test_an_orphan_is_backed_up(virtual_time, cli, tmp_path):
+async def test_an_orphan_is_backed_up(cli, tmp_path):
     async with orphan(Account) as world:
         node = await world.client._pool.connection(address_of(2))
         assert await node.call("backup-hold", 2, 7, 1) == await node.call("backup-hold", 2, 7, 0)
@@ -290,7 +292,7 @@ async def test_an_orphan_is_backed_up(virtual_time, cli, tmp_path):
         assert ran.code == 0, ran
 
 
-async def test_an_upgrade_of_an_orphan_is_checked(virtual_time, cli, monkeypatch):
+async def test_an_upgrade_of_an_orphan_is_checked(cli, monkeypatch):
     async def older(_):
         return {2: 1}
 

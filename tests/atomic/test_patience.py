@@ -43,7 +43,7 @@ async def gives_up(kind, call, seconds=3):
     return str(raised.value)
 
 
-async def test_each_call_gives_up_and_is_truthful_about_its_effect(virtual_time):
+async def test_each_call_gives_up_and_is_truthful_about_its_effect():
     async with two_nodes(Account, Account, patience=3) as world:
         ada = world.objects[0]
         abort = await lock_for(world.cluster.nodes[1], 1, "add", 0, coordinator=77)
@@ -66,7 +66,7 @@ async def test_each_call_gives_up_and_is_truthful_about_its_effect(virtual_time)
         assert [await each.get() for each in world.objects] == [7, 15]
 
 
-async def test_a_command_that_cannot_join_the_line_is_not_applied(virtual_time):
+async def test_a_command_that_cannot_join_the_line_is_not_applied():
     config = trioraft.GroupConfig(entry_bytes_max=4096)
     async with two_nodes(Map, group_config=config, patience=3) as world:
         (users,) = world.objects
@@ -91,14 +91,14 @@ async def enter(manager):
         (Lock, ("_leave", "other", 1), lambda lock: enter(lock.hold())),
     ],
 )
-async def test_the_built_in_types_give_up(virtual_time, kind, locking, call):
+async def test_the_built_in_types_give_up(kind, locking, call):
     async with two_nodes(kind, patience=3) as world:
         await lock_for(world.cluster.nodes[1], 1, *locking)
         with trio.fail_after(7), pytest.raises(trioraft.RaftError, match=f"{KEY:016x}"):
             await call(world.objects[0])
 
 
-async def test_a_waiting_query_gives_up_only_behind_a_lock(virtual_time):
+async def test_a_waiting_query_gives_up_only_behind_a_lock():
     async with two_nodes(Account, patience=3) as world:
         (ada,), node = world.objects, world.cluster.nodes[1]
         early = world.start(ada.reaches, 99)
@@ -115,7 +115,7 @@ async def test_a_waiting_query_gives_up_only_behind_a_lock(virtual_time):
 
 
 @pytest.mark.parametrize(("seconds", "is_healthy"), [(3, True), (7, False)])
-async def test_only_long_locks_add_up(virtual_time, seconds, is_healthy):
+async def test_only_long_locks_add_up(seconds, is_healthy):
     async with two_nodes(Account, patience=12) as world:
         node = world.cluster.nodes[1]
         aborts = [await lock_for(node, 1, "add", 0, key=key) for key in range(1, 6)]
@@ -131,7 +131,7 @@ async def test_only_long_locks_add_up(virtual_time, seconds, is_healthy):
     ("options", "kind"),
     [({}, trioraft.TransactionAbortedError), ({"patience": 3}, OutcomeUnknownError)],
 )
-async def test_a_transaction_whose_participant_is_unavailable(virtual_time, options, kind):
+async def test_a_transaction_whose_participant_is_unavailable(options, kind):
     async with two_nodes(Account, Account, **options) as world:
         moved = await world.lock(*world.transfer(5))
         await eventually(lambda: moved)
@@ -139,7 +139,7 @@ async def test_a_transaction_whose_participant_is_unavailable(virtual_time, opti
         assert "group 2" in str(moved[0])
 
 
-async def test_without_patience_a_short_lock_is_still_awaited(virtual_time):
+async def test_without_patience_a_short_lock_is_still_awaited():
     async with two_nodes(Account, patience=0) as world:
         abort = await lock_for(world.cluster.nodes[1], 1, "add", 0)
         added = world.start(world.objects[0].add, 1)
@@ -150,7 +150,7 @@ async def test_without_patience_a_short_lock_is_still_awaited(virtual_time):
 
 
 @pytest.mark.parametrize("caller", ["member", "node", "client of an older node"])
-async def test_other_callers_keep_waiting(virtual_time, monkeypatch, caller):
+async def test_other_callers_keep_waiting(monkeypatch, caller):
     describe = RemoteGroup._describe
 
     async def describe_as_before(group):
@@ -171,7 +171,7 @@ async def test_other_callers_keep_waiting(virtual_time, monkeypatch, caller):
         assert added == read == [10]
 
 
-async def test_the_error_has_the_names_of_both_groups(virtual_time):
+async def test_the_error_has_the_names_of_both_groups():
     def placement(_):
         return trioraft.PlacementConfig(objects=[Account], directory=[1])
 
@@ -190,7 +190,7 @@ async def test_the_error_has_the_names_of_both_groups(virtual_time):
             assert "group 'ada'" in text
 
 
-async def test_a_participant_that_is_down_already_costs_a_client_one_timeout(virtual_time):
+async def test_a_participant_that_is_down_already_costs_a_client_one_timeout():
     async with two_nodes(Account, Account) as world:
         await world.client.atomically(*world.transfer(1))
         await world.cluster.crash(2)

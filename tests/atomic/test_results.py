@@ -50,7 +50,7 @@ def delay_waits(monkeypatch):
 
 
 @pytest.mark.parametrize("caller", ["client", "late client", "member", "node"])
-async def test_every_caller_gets_its_result(virtual_time, monkeypatch, caller):
+async def test_every_caller_gets_its_result(monkeypatch, caller):
     async with two_nodes(Files, Account) as world:
         (files, bob), machine = world.objects, world.replica(1).machine
         may_ask = delay_waits(monkeypatch)
@@ -73,7 +73,7 @@ async def test_every_caller_gets_its_result(virtual_time, monkeypatch, caller):
 
 
 @pytest.mark.parametrize("is_member", [False, True])
-async def test_a_replica_that_lacks_the_call_is_asked_again(virtual_time, monkeypatch, is_member):
+async def test_a_replica_that_lacks_the_call_is_asked_again(monkeypatch, is_member):
     is_undecided, asked = _transactions.Transactions.is_undecided, set()
 
     def lag_once(transactions, key):
@@ -93,7 +93,7 @@ async def test_a_replica_that_lacks_the_call_is_asked_again(virtual_time, monkey
         assert (own, taken) == ([(bytes(SIZE), 11)], [[bytes(SIZE)]] * 20)
 
 
-async def test_callers_at_a_follower_get_their_results(virtual_time):
+async def test_callers_at_a_follower_get_their_results():
     async with (
         running_cluster(nodes=3, groups=1, machine=Files) as cluster,
         connect(cluster) as client,
@@ -116,7 +116,7 @@ async def test_callers_at_a_follower_get_their_results(virtual_time):
 
 
 @pytest.mark.parametrize("has_asked", [False, True])
-async def test_results_of_clients_that_left_are_dropped(virtual_time, monkeypatch, has_asked):
+async def test_results_of_clients_that_left_are_dropped(monkeypatch, has_asked):
     async with two_nodes(Files, Account) as world:
         (files, bob), machine = world.objects, world.replica(1).machine
         own = await world.lock(step(files.take), step(bob.add, 1))
@@ -132,7 +132,7 @@ async def test_results_of_clients_that_left_are_dropped(virtual_time, monkeypatc
         assert not held(machine)
 
 
-async def test_an_entry_encodes_few_medium_results_on_the_loop(virtual_time, monkeypatch):
+async def test_an_entry_encodes_few_medium_results_on_the_loop(monkeypatch):
     encode, on_loop = _replica.encode_result, []
 
     def note(value, *arguments, **options):
@@ -150,7 +150,7 @@ async def test_an_entry_encodes_few_medium_results_on_the_loop(virtual_time, mon
         assert on_loop.count(False) == 18
 
 
-async def test_a_stopped_replica_sends_the_caller_of_a_transaction_elsewhere(virtual_time):
+async def test_a_stopped_replica_sends_the_caller_of_a_transaction_elsewhere():
     async with two_nodes(Account, Account, patience=3) as world:
         await world.client.atomically(*world.transfer(1))
         await driver_of(world.replica(1)).stop()

@@ -59,7 +59,7 @@ def with_long_header(command):
 
 
 @pytest.mark.parametrize("route", ["direct", "relay", "relayed"])
-async def test_each_step_needs_its_right(virtual_time, route):
+async def test_each_step_needs_its_right(route):
     async with two_nodes(Account, Account) as world:
         for name, other, text in [
             ("reader", [2, [GET]], "no right to command"),
@@ -76,7 +76,7 @@ async def test_each_step_needs_its_right(virtual_time, route):
         assert [await each.get() for each in world.objects] == [10, 10]
 
 
-async def test_the_right_to_command_is_enough_for_commands_and_no_more(virtual_time):
+async def test_the_right_to_command_is_enough_for_commands_and_no_more():
     async with two_nodes(Account, Account) as world:
         writer = Client(world, "writer")
         await writer.begin([[1, [ADD]], [2, [ADD]]])
@@ -88,7 +88,7 @@ async def test_the_right_to_command_is_enough_for_commands_and_no_more(virtual_t
             await writer.begin([[1, [encode(Call("", 1, {}))]]], is_atomic=False)
 
 
-async def test_a_query_cannot_pass_for_a_command(virtual_time):
+async def test_a_query_cannot_pass_for_a_command():
     async with two_nodes(Account, Account) as world:
         writer, disguised = Client(world, "writer"), encode(Call("get", 1, {}))
         with pytest.raises(VersionError):
@@ -98,7 +98,7 @@ async def test_a_query_cannot_pass_for_a_command(virtual_time):
         assert [await each.get() for each in world.objects] == [10, 10]
 
 
-async def test_a_coordinator_shows_nothing_of_other_groups(virtual_time):
+async def test_a_coordinator_shows_nothing_of_other_groups():
     async with two_nodes(Account, Account) as world:
         ada, bob = world.objects
         await world.client.atomically(step(ada.add, 123456), step(bob.add, 777777))

@@ -20,7 +20,7 @@ TEA = Order(Decimal("2.50"))
 
 
 @pytest.mark.parametrize("caller", ["client", "node"])
-async def test_results_are_typed_and_in_the_order_of_the_steps(virtual_time, caller):
+async def test_results_are_typed_and_in_the_order_of_the_steps(caller):
     async with two_nodes(Account, Account) as world:
         place = world.client if caller == "client" else world.node_of(2)
         ada, bob = place.open(1, Account), place.open(2, Account)
@@ -30,7 +30,7 @@ async def test_results_are_typed_and_in_the_order_of_the_steps(virtual_time, cal
         assert await place.atomically(step(bob.add, 1)) == (21,)
 
 
-async def test_an_error_in_any_step_undoes_all(virtual_time):
+async def test_an_error_in_any_step_undoes_all():
     async with two_nodes(Account, Account) as world:
         ada, bob = world.objects
         for failing in ada, bob:
@@ -46,7 +46,7 @@ async def test_an_error_in_any_step_undoes_all(virtual_time):
         assert (await ada.get(), await bob.get()) == (10, 10)
 
 
-async def test_the_built_in_types_take_part(virtual_time):
+async def test_the_built_in_types_take_part():
     async with two_nodes(Map[Order], Queue[Order], Set, Counter) as world:
         orders, jobs, names, visits = world.objects
         assert await world.client.atomically(
@@ -76,7 +76,7 @@ async def test_the_built_in_types_take_part(virtual_time):
         assert (await jobs.take()).body == TEA
 
 
-async def test_a_step_does_not_see_a_key_that_expired_in_an_idle_map(virtual_time):
+async def test_a_step_does_not_see_a_key_that_expired_in_an_idle_map():
     async with two_nodes(Map) as world:
         (users,) = world.objects
         await users.put("ada", 1, ttl=5)
@@ -86,7 +86,7 @@ async def test_a_step_does_not_see_a_key_that_expired_in_an_idle_map(virtual_tim
         assert await world.client.atomically(*reads) == (None, {}, ([], None))
 
 
-async def test_a_sharded_map_is_written_across_its_shards(virtual_time):
+async def test_a_sharded_map_is_written_across_its_shards():
     async with two_nodes(Map, Map) as world:
         store, keys = ShardedMap(world.objects), "abcdef"
         await world.client.atomically(*(step(store.put, key, key) for key in keys))
@@ -95,7 +95,7 @@ async def test_a_sharded_map_is_written_across_its_shards(virtual_time):
         assert await world.client.atomically(*steps) == ("a", "f", True)
 
 
-async def test_sixteen_groups_take_part(virtual_time):
+async def test_sixteen_groups_take_part():
     async with two_nodes(*[Counter] * 17) as world:
         steps = [step(each.add, number) for number, each in enumerate(world.objects)]
         with pytest.raises(ConfigError, match="16 groups, and this one has 17"):
@@ -114,7 +114,7 @@ class Notes(ReplicatedDatabase):
         self.db.execute("SELECT 1")
 
 
-async def test_what_cannot_be_a_step_is_rejected(virtual_time):
+async def test_what_cannot_be_a_step_is_rejected():
     async with two_nodes(Account, Map[Order], Lock, Shouting) as world:
         ada, orders, lock, shouting = world.objects
         for arguments, error, text in [
@@ -136,7 +136,7 @@ async def test_what_cannot_be_a_step_is_rejected(virtual_time):
                 step(*arguments)
 
 
-async def test_an_invalid_transaction_is_not_logged(virtual_time):
+async def test_an_invalid_transaction_is_not_logged():
     async with two_nodes(Account, Map) as world, connect(world.cluster) as other:
         (ada, users), before = world.objects, world.log_ends()
         add = step(ada.add, 1)
@@ -160,14 +160,14 @@ async def test_an_invalid_transaction_is_not_logged(virtual_time):
         assert world.log_ends() == before
 
 
-async def test_a_group_below_the_feature_level_is_rejected(virtual_time):
+async def test_a_group_below_the_feature_level_is_rejected():
     async with nodes(new=[1, 2], old=[3], machine=Account) as cluster:
         await cluster.leader()
         with pytest.raises(trioraft.VersionError, match=r"atomically\(\) needs feature level 4"):
             await cluster.nodes[1].up.atomically(step(machine(cluster, 1).add, 1))
 
 
-async def test_named_groups_take_part_until_they_are_deleted(virtual_time):
+async def test_named_groups_take_part_until_they_are_deleted():
     def placement(_):
         return trioraft.PlacementConfig(objects=[Account], directory=[1])
 

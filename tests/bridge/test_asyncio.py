@@ -19,6 +19,8 @@ from trioraft.bridge._thread import Bridge
 
 from .things import Lost, Things
 
+pytestmark = pytest.mark.real
+
 
 def run(body: Callable[[Any, Things], Awaitable[None]]) -> None:
     """Run `body` on asyncio, passing it a proxy and the object behind the proxy."""

@@ -19,6 +19,8 @@ from trioraft.objects import Counter
 from .test_thread import until
 from .things import Lost, Things
 
+pytestmark = pytest.mark.real
+
 
 @pytest.fixture
 def things() -> Iterator[Any]:

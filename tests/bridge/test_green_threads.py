@@ -32,6 +32,7 @@ def test_connect_is_rejected(monkeypatch: pytest.MonkeyPatch, module: str, patch
         trioraft.blocking.connect([])
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("module", ["gevent.monkey", "eventlet.patcher"])
 def test_harmless_patches_are_accepted(monkeypatch: pytest.MonkeyPatch, module: str) -> None:
     pretend(monkeypatch, module, "subprocess")

@@ -11,6 +11,8 @@ import trioraft
 from trioraft.bridge._asyncio import AsyncioGateway
 from trioraft.objects import Lease, Lock
 
+pytestmark = pytest.mark.real
+
 
 def options():
     transport = trioraft.MemoryTransport(trioraft.MemoryNetwork())

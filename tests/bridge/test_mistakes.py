@@ -33,6 +33,7 @@ def test_an_asynchronous_function_is_used_without_async_with(name):
     trio.run(main)
 
 
+@pytest.mark.real
 def test_a_blocking_function_is_used_with_async_with():
     async def main():
         async with trioraft.blocking.open_manager(**node()):
@@ -43,6 +44,7 @@ def test_a_blocking_function_is_used_with_async_with():
     assert "trioraft" not in {thread.name for thread in threading.enumerate()}
 
 
+@pytest.mark.real
 def test_a_blocking_node_is_used_asynchronously():
     async def main(manager):
         with pytest.raises(TypeError, match="for blocking code: use `with`, not `async with`"):
@@ -65,6 +67,7 @@ def test_a_blocking_node_is_used_asynchronously():
                     place.open(2, Map).size = 5
 
 
+@pytest.mark.real
 def test_an_asyncio_node_is_used_synchronously():
     async def main():
         async with trioraft.open_manager(**node()) as manager:

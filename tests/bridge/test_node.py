@@ -26,6 +26,8 @@ from trioraft import (
     command,
 )
 
+pytestmark = pytest.mark.real
+
 ROOT = Path(__file__).parent.parent.parent
 
 

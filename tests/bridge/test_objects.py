@@ -13,6 +13,8 @@ from trioraft.objects import Change, Election, LeaseLostError, Lock, Map, Queue,
 
 from .test_node import node
 
+pytestmark = pytest.mark.real
+
 KINDS = {1: Map, 2: Lock, 3: Election, 4: Queue, 5: Map}
 
 

@@ -25,6 +25,8 @@ from trioraft.replicated import Method
 
 from . import walk
 
+pytestmark = pytest.mark.real
+
 NOT_OPERATIONS = {
     # Declarations, which need no event loop.
     *("trioraft.command", "trioraft.query", "trioraft.migration", "trioraft.register_type"),

@@ -4,6 +4,8 @@ import ast
 from decimal import Decimal
 from pathlib import Path
 
+import pytest
+
 from tests.real_node import node
 from tests.tools import blocking_stub
 from trioraft import blocking
@@ -27,6 +29,7 @@ def test_the_public_classes_are_those_at_run_time() -> None:
         assert getattr(blocking, f"Blocking{kind.__name__}") is kind
 
 
+@pytest.mark.real
 def test_every_member_of_a_portal_is_declared(tmp_path: Path) -> None:
     with (
         blocking.timeout(60),

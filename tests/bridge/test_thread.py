@@ -24,6 +24,8 @@ from trioraft.bridge._thread import Bridge, Result
 
 from ..children import fork
 
+pytestmark = pytest.mark.real
+
 ROOT = Path(__file__).parent.parent.parent
 
 

@@ -16,6 +16,8 @@ from trioraft.objects import Map, ShardedMap
 from .test_node import node
 from .things import Things
 
+pytestmark = pytest.mark.real
+
 
 @pytest.fixture
 def things():

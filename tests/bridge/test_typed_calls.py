@@ -15,6 +15,8 @@ from tests.testing.test_typed_values import Item, Order, Shop, an_order
 from trioraft import WireError
 from trioraft.objects import Map, Queue
 
+pytestmark = pytest.mark.real
+
 BAD = Order([Item("tea", Decimal(1)), Item("milk", 0.5)])
 BAD_PATH = r"items\[1\].price"
 

@@ -16,6 +16,8 @@ from trioraft.objects import Counter, Map, ShardedMap
 from .test_node import node
 from .things import Customer, Mailing, Order, State
 
+pytestmark = pytest.mark.real
+
 
 @attrs.frozen
 class Item(Mailing):

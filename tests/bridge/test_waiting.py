@@ -12,6 +12,8 @@ from trioraft.objects import Map, Watch
 from ..replicated.test_waiting import Board
 from .test_node import node
 
+pytestmark = pytest.mark.real
+
 
 @pytest.fixture
 def served():

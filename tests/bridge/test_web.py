@@ -18,6 +18,8 @@ from .test_node import node
 from .test_same_api import get
 from .walk import status_of
 
+pytestmark = pytest.mark.real
+
 
 @asynccontextmanager
 async def serving(app):

@@ -95,6 +95,7 @@ def test_ambiguous_arguments_are_rejected(
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.real
 async def test_a_backup_neither_replaces_nor_follows_a_symlink(tmp_path: Path) -> None:
     (tmp_path / "dangling").symlink_to("nowhere")
     (tmp_path / "other").touch()
@@ -108,6 +109,7 @@ async def test_a_backup_neither_replaces_nor_follows_a_symlink(tmp_path: Path) -
     assert (tmp_path / "other").read_bytes() == b""
 
 
+@pytest.mark.real
 async def test_a_backup_finds_its_node_like_other_commands(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

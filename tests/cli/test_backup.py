@@ -26,6 +26,8 @@ from trioraft.objects import ReplicatedDatabase
 from trioraft.transport import Credentials
 from trioraft.wire import BackupReader
 
+pytestmark = pytest.mark.usefixtures("crashes")
+
 NODES = (1, 2, 3)
 
 
@@ -489,6 +491,7 @@ def test_the_error_names_a_file_that_cannot_be_created(tmp_path: Path) -> None:
     trio.run(work)
 
 
+@pytest.mark.real
 def test_backup_takes_only_one_node_address(tmp_path: Path) -> None:
     """A second address would be ignored, so it is rejected."""
     arguments = ("127.0.0.1:1", tmp_path / "backup")

@@ -13,6 +13,8 @@ from tests.cli.kit import run
 from trioraft import TlsConfig
 from trioraft.transport import Credentials
 
+pytestmark = pytest.mark.real
+
 
 @pytest.fixture
 def ca(tmp_path: Path) -> Path:

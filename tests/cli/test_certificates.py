@@ -18,6 +18,8 @@ from tests.cli.kit import run
 from trioraft import TlsConfig
 from trioraft.transport import Credentials, PeerName
 
+pytestmark = pytest.mark.real
+
 FILES = "authorities.pem", "certificate.pem", "key.pem"
 
 

@@ -20,6 +20,8 @@ from trioraft.manager import DIRECTORY, node_report
 from trioraft.objects import Counter
 from trioraft.storage import SimulatedDisk
 
+pytestmark = pytest.mark.usefixtures("crashes")
+
 FOUR, SIX = (1, 2, 3, 4), (2, 5, 6, 7, 8, 9)
 
 
@@ -154,7 +156,7 @@ async def tenants(nodes: Nodes, count: int = 6) -> dict[str, int]:
     [(7, 8), *(pytest.param(each, marks=pytest.mark.slow) for each in [(9,), FOUR, SIX])],
 )
 async def test_a_restore_onto_other_nodes(
-    virtual_time, tmp_path: Path, ids: tuple[int, ...], caplog: pytest.LogCaptureFixture
+    tmp_path: Path, ids: tuple[int, ...], caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(FOUR) as old:
         values = await tenants(old)
@@ -194,9 +196,7 @@ async def test_a_restore_onto_other_nodes(
             assert await new.values() == values | {"later": 5}
 
 
-async def test_groups_that_are_created_and_deleted_meanwhile(
-    virtual_time, tmp_path: Path, seed: int
-) -> None:
+async def test_groups_that_are_created_and_deleted_meanwhile(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     async with running(FOUR) as old:
         copied = await old.create("copied", 1)
@@ -234,7 +234,7 @@ async def test_groups_that_are_created_and_deleted_meanwhile(
         assert {*new.any.group_ids} == {DIRECTORY, *listed} == contents.sources.keys()
 
 
-async def test_a_group_that_leaves_all_its_nodes_meanwhile(virtual_time, tmp_path: Path) -> None:
+async def test_a_group_that_leaves_all_its_nodes_meanwhile(tmp_path: Path) -> None:
     async with running(FOUR) as old:
         await old.add(5, 50, {1})
         await old.add(7, 70, {2})
@@ -255,7 +255,7 @@ async def test_a_group_that_leaves_all_its_nodes_meanwhile(virtual_time, tmp_pat
 
 
 @pytest.mark.slow
-async def test_the_first_node_dies_in_the_middle_of_a_group(virtual_time, tmp_path: Path) -> None:
+async def test_the_first_node_dies_in_the_middle_of_a_group(tmp_path: Path) -> None:
     async with running(FOUR) as old:
         values, pieces = await tenants(old), []
 
@@ -273,7 +273,7 @@ async def test_the_first_node_dies_in_the_middle_of_a_group(virtual_time, tmp_pa
         assert await new.values() == values
 
 
-async def test_an_unreachable_node_makes_a_backup_incomplete(virtual_time, tmp_path: Path) -> None:
+async def test_an_unreachable_node_makes_a_backup_incomplete(tmp_path: Path) -> None:
     path = tmp_path / "backup"
     async with running(FOUR) as old:
         values = await tenants(old, 2)
@@ -305,9 +305,7 @@ async def test_an_unreachable_node_makes_a_backup_incomplete(virtual_time, tmp_p
 
 
 @pytest.mark.slow
-async def test_without_a_majority_only_a_stale_backup_has_the_groups(
-    virtual_time, tmp_path: Path
-) -> None:
+async def test_without_a_majority_only_a_stale_backup_has_the_groups(tmp_path: Path) -> None:
     async with running((1, 2, 3)) as old:
         values = await tenants(old, 12)
         await old.add(7, 70, {1})
@@ -325,9 +323,7 @@ async def test_without_a_majority_only_a_stale_backup_has_the_groups(
 
 
 @pytest.mark.slow
-async def test_the_files_of_single_nodes_are_checked_against_the_directory(
-    virtual_time, tmp_path: Path
-) -> None:
+async def test_the_files_of_single_nodes_are_checked_against_the_directory(tmp_path: Path) -> None:
     paths = [tmp_path / "1", tmp_path / "2"]
     async with running(FOUR) as old:
         values = await tenants(old)
@@ -348,9 +344,7 @@ async def test_the_files_of_single_nodes_are_checked_against_the_directory(
         await read_contents([paths[0], tmp_path / "other"])
 
 
-async def test_a_group_that_leaves_a_single_node_is_not_deleted(
-    virtual_time, tmp_path: Path
-) -> None:
+async def test_a_group_that_leaves_a_single_node_is_not_deleted(tmp_path: Path) -> None:
     paths = [tmp_path / "1", tmp_path / "2"]
     async with running((1, 2, 3)) as old:
         await old.add(8, 2, {1, 2})
@@ -372,9 +366,7 @@ async def test_a_group_that_leaves_a_single_node_is_not_deleted(
     assert (await read_contents(paths)).sources.keys() == {8, DIRECTORY}
 
 
-async def test_a_resumed_backup_has_the_groups_of_its_last_run(
-    virtual_time, tmp_path: Path
-) -> None:
+async def test_a_resumed_backup_has_the_groups_of_its_last_run(tmp_path: Path) -> None:
     path = tmp_path / "backup"
     async with running((1,)) as old:
         await old.create("kept", 1, replicas=1)
@@ -391,7 +383,7 @@ async def test_a_resumed_backup_has_the_groups_of_its_last_run(
         assert len(new.any.group_ids) == 3
 
 
-async def test_separate_groups_with_one_id_are_reported(virtual_time, tmp_path: Path) -> None:
+async def test_separate_groups_with_one_id_are_reported(tmp_path: Path) -> None:
     async with running((1, 2)) as old:
         await old.add(7, 1, {1})
         await old.add(7, 2, {2})
@@ -400,7 +392,7 @@ async def test_separate_groups_with_one_id_are_reported(virtual_time, tmp_path: 
     assert (await read_contents([tmp_path / "backup"])).missing == [7]
 
 
-async def test_nodes_that_only_their_peers_can_reach(virtual_time, tmp_path: Path) -> None:
+async def test_nodes_that_only_their_peers_can_reach(tmp_path: Path) -> None:
     async with running((1, 2, 3)) as old:
         await tenants(old, 1)
         await old.add(7, 70, {3})
@@ -411,7 +403,7 @@ async def test_nodes_that_only_their_peers_can_reach(virtual_time, tmp_path: Pat
 
 
 @pytest.mark.slow
-async def test_chosen_groups_and_members(virtual_time, tmp_path: Path) -> None:
+async def test_chosen_groups_and_members(tmp_path: Path) -> None:
     path = tmp_path / "backup"
     async with running((1, 2, 3)) as old:
         await tenants(old, 2)

@@ -26,6 +26,8 @@ from trioraft.manager import _pins
 from trioraft.manager._manager_base import parts_of
 from trioraft.replicated import calls_of
 
+pytestmark = pytest.mark.usefixtures("crashes")
+
 START = 100
 
 
@@ -141,7 +143,6 @@ async def cli(nodes: Nodes, monkeypatch: pytest.MonkeyPatch, *words: object) -> 
 
 @pytest.mark.parametrize("ids", [(1,), pytest.param((1, 2, 3), marks=pytest.mark.slow)])
 async def test_a_bank_under_load_keeps_its_total(
-    virtual_time: None,
     tmp_path: Path,
     seed: int,
     ids: tuple[int, ...],
@@ -182,9 +183,7 @@ async def test_a_bank_under_load_keeps_its_total(
     assert {*found} != {START}
 
 
-async def test_what_is_pending_continues_after_a_restore(
-    virtual_time: None, tmp_path: Path, after: Any
-) -> None:
+async def test_what_is_pending_continues_after_a_restore(tmp_path: Path, after: Any) -> None:
     async def begin() -> None:
         await account(old, 2).add_later(6, 1000)
         await pay(old, 2, 1, 5)
@@ -207,7 +206,6 @@ async def test_what_is_pending_continues_after_a_restore(
 @pytest.mark.parametrize(("source", "target"), [(1, 2), (2, 1)], ids=["doubled", "lost"])
 @pytest.mark.parametrize("bug", ["none", "no hold", "no hold and no verification"])
 async def test_a_message_between_two_snapshots(
-    virtual_time: None,
     tmp_path: Path,
     after: Any,
     monkeypatch: pytest.MonkeyPatch,
@@ -233,7 +231,7 @@ async def test_a_message_between_two_snapshots(
 
 @pytest.mark.parametrize("source", [1, 2])
 async def test_a_group_gets_its_first_message_after_it_was_copied(
-    virtual_time: None, tmp_path: Path, after: Any, source: int
+    tmp_path: Path, after: Any, source: int
 ) -> None:
     path = tmp_path / "backup"
     async with bank(1, 2) as old:
@@ -246,7 +244,7 @@ async def test_a_group_gets_its_first_message_after_it_was_copied(
 
 @pytest.mark.parametrize("is_held", [True, False])
 async def test_a_first_message_during_the_snapshots(
-    virtual_time: None, tmp_path: Path, after: Any, monkeypatch: pytest.MonkeyPatch, is_held: bool
+    tmp_path: Path, after: Any, monkeypatch: pytest.MonkeyPatch, is_held: bool
 ) -> None:
     if not is_held:
         plant_no_hold(monkeypatch)
@@ -257,9 +255,7 @@ async def test_a_first_message_during_the_snapshots(
     assert await balances(tmp_path / "backup", 1, 2, 3) == [START - 1, START - 9, START + 10]
 
 
-async def test_groups_that_are_created_and_deleted_meanwhile(
-    virtual_time: None, tmp_path: Path, after: Any
-) -> None:
+async def test_groups_that_are_created_and_deleted_meanwhile(tmp_path: Path, after: Any) -> None:
     async def change() -> None:
         for target in ("new", "unrelated", 9):
             await add(old, target)
@@ -283,7 +279,7 @@ async def test_groups_that_are_created_and_deleted_meanwhile(
     assert await balances(path, 1, "new", 9) == [2 * START - 19, START + 10, START + 10]
 
 
-async def test_a_node_dies_with_its_pins(virtual_time: None, tmp_path: Path) -> None:
+async def test_a_node_dies_with_its_pins(tmp_path: Path) -> None:
     async def kill(node_id: int, group_id: int) -> None:
         if group_id == 2 and node_id == 1:
             old.kill(1)
@@ -299,9 +295,7 @@ async def test_a_node_dies_with_its_pins(virtual_time: None, tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-async def test_a_group_moves_away_from_its_pin(
-    virtual_time: None, tmp_path: Path, after: Any
-) -> None:
+async def test_a_group_moves_away_from_its_pin(tmp_path: Path, after: Any) -> None:
     async def move() -> None:
         await old.managers[3].add_group(2, Account(), join=True)
         await old.managers[2].get_group(2).change_membership(voters={3})
@@ -318,7 +312,7 @@ async def test_a_group_moves_away_from_its_pin(
 
 
 async def test_a_hung_snapshot_does_not_hold_deliveries_forever(
-    virtual_time: None, tmp_path: Path, after: Any, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, after: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_cut, "_STALL_SECONDS", 1)
     async with bank(1, 2) as old:
@@ -331,9 +325,7 @@ async def test_a_hung_snapshot_does_not_hold_deliveries_forever(
 
 
 @pytest.mark.slow
-async def test_a_group_without_a_majority_is_missing_from_the_cut(
-    virtual_time: None, tmp_path: Path
-) -> None:
+async def test_a_group_without_a_majority_is_missing_from_the_cut(tmp_path: Path) -> None:
     async with bank(1, ids=(1, 2, 3)) as old:
         await add(old, 2, {1, 3})
         await trio.sleep(1)
@@ -347,9 +339,7 @@ async def test_a_group_without_a_majority_is_missing_from_the_cut(
     assert (contents.missing, contents.outside_cut(contents.sources)) == ([2], [1])
 
 
-async def test_a_pinned_snapshot_outlasts_a_newer_one(
-    virtual_time: None, tmp_path: Path, after: Any
-) -> None:
+async def test_a_pinned_snapshot_outlasts_a_newer_one(tmp_path: Path, after: Any) -> None:
     async def replace() -> None:
         for _ in range(3):
             await account(old, 1).add(1000)
@@ -366,9 +356,7 @@ async def test_a_pinned_snapshot_outlasts_a_newer_one(
     assert await balances(tmp_path / "backup", 1, 2) == [START - 1, START + 1]
 
 
-async def test_the_holds_and_pins_of_a_dead_backup_expire(
-    virtual_time: None,
-) -> None:
+async def test_the_holds_and_pins_of_a_dead_backup_expire() -> None:
     async with bank(1, 2) as nodes, nodes.dial(1, "node-1:1") as connection:
         await pay(nodes, 1, 2, 1)
         await connection.call("backup-hold", 2, 77, _cut.HOLD_SECONDS)
@@ -387,7 +375,7 @@ async def test_the_holds_and_pins_of_a_dead_backup_expire(
                 await connection.call(*call)
 
 
-async def test_groups_without_an_exchange_pay_nothing(virtual_time: None, tmp_path: Path) -> None:
+async def test_groups_without_an_exchange_pay_nothing(tmp_path: Path) -> None:
     async with bank(1, 2) as old:
         last = old.any.get_group(1).status().last_index
         assert (await old.back_up(tmp_path / "plain")).is_cut is None
@@ -398,7 +386,7 @@ async def test_groups_without_an_exchange_pay_nothing(virtual_time: None, tmp_pa
 
 
 async def test_a_resumed_backup_takes_a_new_cut(
-    virtual_time: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, end_group = tmp_path / "backup", PartFile.end_group
 
@@ -424,7 +412,7 @@ async def test_a_resumed_backup_takes_a_new_cut(
 
 
 async def test_a_backup_without_a_cut_is_incomplete(
-    virtual_time: None, tmp_path: Path, after: Any, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, after: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, gap = tmp_path / "backup", "it lacks a consistent cut of groups 1 and 2"
     plant_no_hold(monkeypatch)
@@ -442,9 +430,7 @@ async def test_a_backup_without_a_cut_is_incomplete(
     assert await balances(path, 1, 2, incomplete=True) == [START - 6, START + 6]
 
 
-async def test_what_is_no_cut_says_so(
-    virtual_time: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_what_is_no_cut_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     warning = "Not a consistent cut"
     async with bank(1, 2, 3) as old:
         await pay(old, 1, 2, 1)
@@ -473,7 +459,7 @@ async def test_what_is_no_cut_says_so(
     assert "trioraft in-doubt" in ran.out
 
 
-async def test_a_stopped_channel_does_not_prevent_a_cut(virtual_time: None, tmp_path: Path) -> None:
+async def test_a_stopped_channel_does_not_prevent_a_cut(tmp_path: Path) -> None:
     paths = [tmp_path / name for name in ("earlier", "later", "again")]
     async with bank(1, 2) as old:
         await pay(old, 1, 2, 1)

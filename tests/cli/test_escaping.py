@@ -40,6 +40,7 @@ class Stopping(trioraft.StateMachine):
         raise ValueError(EVIL)
 
 
+@pytest.mark.real
 async def test_errors_logs_and_commands(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with trioraft.open_manager(**node(tmp_path)) as manager:
         await manager.add_group(1, failing := Failing(), members={1})

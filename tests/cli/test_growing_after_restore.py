@@ -11,7 +11,7 @@ from trioraft.objects import Counter
 from .test_cluster_backup import restored, running
 
 
-async def test_a_node_joins_a_restored_cluster(tmp_path, virtual_time):
+async def test_a_node_joins_a_restored_cluster(tmp_path):
     async with running([1]) as old:
         await old.create("visits", 5, replicas=1)
         await old.back_up(tmp_path / "backup")

@@ -16,6 +16,8 @@ import trio
 import trioraft
 from tests.cli.kit import Ran, run
 
+pytestmark = pytest.mark.real
+
 
 class Box(trioraft.Replicated):
     def __init__(self) -> None:

@@ -19,7 +19,7 @@ GROUPS = 8
 
 @pytest.mark.parametrize("is_small", [True, False])
 async def test_only_small_groups_are_requested_together(
-    virtual_time, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_small: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_small: bool
 ) -> None:
     requested = dict[int, float]()
 
@@ -39,7 +39,7 @@ async def test_only_small_groups_are_requested_together(
 
 
 async def test_each_group_takes_one_write_and_is_counted_on_a_terminal(
-    virtual_time, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys
 ) -> None:
     monkeypatch.setattr(_part_file, "_write", write := Mock(wraps=_part_file._write))
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)

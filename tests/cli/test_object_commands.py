@@ -45,6 +45,7 @@ async def cli(base, *arguments):
     return await trio.to_thread.run_sync(run, *arguments, "--node", f"unix:{base}/1.sock")
 
 
+@pytest.mark.real
 async def test_a_rolling_upgrade(tmp_path):
     with trio.fail_after(100):
         async with node(tmp_path, 2, 2) as two:
@@ -82,6 +83,7 @@ async def test_a_rolling_upgrade(tmp_path):
                     await three.get_group(placed.id).machine.reset()
 
 
+@pytest.mark.real
 async def test_upgrade_makes_a_group_strict(tmp_path):
     async def pay_nobody():
         ran = await cli(tmp_path, "call", "2", "pay", "nobody")
@@ -112,6 +114,7 @@ def orders(*fields):
     return order, type("Orders", (trioraft.Replicated,), {"add": trioraft.command(add)})
 
 
+@pytest.mark.real
 async def test_upgrade_enables_a_new_field_once_all_members_have_it(tmp_path):
     (old_order, old), (new_order, new) = orders("price"), orders("price", "tip")
     with trio.fail_after(100):
@@ -131,6 +134,7 @@ async def test_upgrade_enables_a_new_field_once_all_members_have_it(tmp_path):
                 assert "already at version 1" in (await cli(tmp_path, "upgrade", "acme")).out
 
 
+@pytest.mark.real
 async def test_a_quota_is_set_shown_and_removed(tmp_path):
     with trio.fail_after(100):
         async with AsyncExitStack() as stack:
@@ -160,6 +164,7 @@ async def test_a_quota_is_set_shown_and_removed(tmp_path):
                 assert ran.document["name"] == deleted
 
 
+@pytest.mark.real
 async def test_commands_accept_the_name_of_a_group_that_is_on_another_node(tmp_path):
     with trio.fail_after(100):
         async with AsyncExitStack() as stack:

@@ -15,6 +15,8 @@ from trioraft.cli import _stopping
 from trioraft.manager.service._methods import METHODS
 from trioraft.web import http_app
 
+pytestmark = pytest.mark.real
+
 
 async def test_the_answers_and_their_exit_codes(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_node("good") as (_, address):

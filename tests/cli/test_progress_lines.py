@@ -2,6 +2,7 @@
 
 from contextlib import AsyncExitStack
 
+import pytest
 import trio
 
 from trioraft.cli._backup import _commands
@@ -10,6 +11,7 @@ from .kit import run
 from .test_object_commands import cli, node
 
 
+@pytest.mark.real
 async def test_progress_goes_to_standard_error_unless_it_is_parsed(tmp_path, monkeypatch):
     monkeypatch.setattr(_commands, "_PROGRESS_INTERVAL", 0)
     file = str(tmp_path / "backup")

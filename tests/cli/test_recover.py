@@ -25,6 +25,8 @@ from trioraft.storage import FileStorage, PeerRecord
 from trioraft.transport import Identity, RpcServer, RpcServerConfig
 from trioraft.wire import Settings, encode_value
 
+pytestmark = pytest.mark.usefixtures("crashes")
+
 ALONE = ("--as-only-voter", "--yes")
 
 
@@ -182,6 +184,7 @@ def answering(node_id: int, cluster_id: str = "demo") -> Iterator[str]:
         thread.join(20)
 
 
+@pytest.mark.real
 def test_recovery_is_rejected_while_a_majority_responds(tmp_path: Path) -> None:
     home = make_node(tmp_path / "1", 1, made_of((1, 3)))
     with answering(2) as address:
@@ -195,6 +198,7 @@ def test_recovery_is_rejected_while_a_majority_responds(tmp_path: Path) -> None:
         assert "Stop node 2 (still running), and repeat" in ran.out
 
 
+@pytest.mark.real
 def test_only_groups_without_a_majority_are_recreated(tmp_path: Path) -> None:
     """In a large cluster, only some groups lose their majority."""
 
@@ -259,6 +263,7 @@ def test_a_persistent_state_machine_resumes_after_recovery(tmp_path: Path) -> No
     assert last > 5
 
 
+@pytest.mark.real
 def test_a_listener_that_fails_the_handshake_may_be_a_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -361,6 +366,7 @@ async def node(
         yield notes, await manager.add_group(1, notes, members={1, 2, 3})
 
 
+@pytest.mark.real
 def test_the_application_runs_unchanged_after_recovery(tmp_path: Path) -> None:
     """Two of three disks are lost. The unchanged application continues on one node, and then on
     three again.

@@ -16,9 +16,7 @@ from trioraft.manager.service._methods import METHODS
 from trioraft.objects import Counter
 
 
-async def test_all_commands_work_through_one_address(
-    virtual_time: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_all_commands_work_through_one_address(monkeypatch: pytest.MonkeyPatch) -> None:
     dialed = dict[str, str]()
 
     def connect(address: str, **options: Any) -> Any:

@@ -26,6 +26,8 @@ from trioraft import ConfigError, StorageError
 from trioraft.cli import _s3
 from trioraft.objects import Map
 
+pytestmark = pytest.mark.real
+
 # With a session token, moto looks for a key among those of roles, unless it has this prefix.
 KEY, SECRET, TOKEN = "AKIA-test-key", "test-secret", "test-token"
 

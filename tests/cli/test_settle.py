@@ -158,6 +158,7 @@ def channel_of(document, source, target):
     return found
 
 
+@pytest.mark.real
 async def test_a_lock_is_settled_as_another_group_has_decided(recovered, tmp_path, addresses):
     async with open_survivor(recovered, tmp_path, addresses) as (node, cli):
         ran = await cli("in-doubt")
@@ -183,6 +184,7 @@ async def test_a_lock_is_settled_as_another_group_has_decided(recovered, tmp_pat
         assert (await cli("settle", id, "commit", "--yes")).code == 2
 
 
+@pytest.mark.real
 async def test_channels_are_resent_or_failed(recovered, tmp_path, addresses):
     async with open_survivor(recovered, tmp_path, addresses) as (node, cli):
         one, two = node.get_group(1), node.get_group(2)
@@ -218,6 +220,7 @@ async def test_channels_are_resent_or_failed(recovered, tmp_path, addresses):
         assert node.get_group(3).machine.entries == ["new", "last"]
 
 
+@pytest.mark.real
 async def test_an_unavailable_coordinator_and_an_older_node(
     recovered, tmp_path, addresses, monkeypatch
 ):
@@ -233,6 +236,7 @@ async def test_an_unavailable_coordinator_and_an_older_node(
         assert 1 not in [each["node"] for each in document["missed"]]
 
 
+@pytest.mark.real
 async def test_a_coordinator_that_is_not_open_is_not_absent(recovered, tmp_path, addresses):
     async with open_survivor(recovered, tmp_path, addresses, groups=[3]) as (node, cli):
         for node_id in (2, 3):
@@ -243,7 +247,7 @@ async def test_a_coordinator_that_is_not_open_is_not_absent(recovered, tmp_path,
         assert (await cli("settle", found["id"], "abort", "--yes")).code == 1
 
 
-async def test_ordinary_traffic_is_not_in_doubt(virtual_time):
+async def test_ordinary_traffic_is_not_in_doubt():
     def placement(_):
         return trioraft.PlacementConfig(objects=[Account], directory=[1, 2, 3])
 

@@ -235,9 +235,7 @@ def test_a_full_disk_is_not_reported_as_a_connection_error(monkeypatch: pytest.M
     assert (ran.code, ran.err) == (1, "trioraft: raft-data: no space left\n")
 
 
-async def test_progress_is_reported_once_per_cause(
-    virtual_time: None, capsys: pytest.CaptureFixture[str]
-) -> None:
+async def test_progress_is_reported_once_per_cause(capsys: pytest.CaptureFixture[str]) -> None:
     texts = iter(["5 behind", "4 behind", "almost", "almost"])
     connection: Any = Scripted()
     stuck = REPORT | {"trouble": trouble("x", "start node 4")}

@@ -8,7 +8,6 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest import mock
 
 import pytest
 import trio
@@ -16,11 +15,12 @@ import trio
 import trioraft
 from tests.cli.kit import run
 from trioraft import Replicated, StorageConfig, WalStorage, command, query
-from trioraft.group._applier import Applier
 from trioraft.objects import ChangesLostError, Election, Lock, Map, Queue, Semaphore
 from trioraft.sessions import encode_level
 from trioraft.storage.offline import _copies
 from trioraft.wire import RAISE_LEVEL
+
+pytestmark = pytest.mark.usefixtures("crashes")
 
 FAST = trioraft.MultiRaftConfig(heartbeat_interval=0.02, election_timeout=0.2)
 
@@ -322,6 +322,7 @@ def test_a_node_warns_if_only_call_numbers_had_passed_the_floor(
         assert has_leapt == ("passed the token floor" in caplog.text) == (home == "low")
 
 
+@pytest.mark.real
 def test_tokens_rise_with_each_restore(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The same backup twice, a backup of a restored cluster, and that with the clock in 1970."""
     address = f"unix:{tmp_path}/s"
@@ -401,6 +402,7 @@ def test_a_recovery_keeps_batches_and_raises_the_call_number(
         await reopen(manager, [StrictTickets])
         assert await machine(manager).read() == taken
         new = (await take_many(manager, 10))[-10:]
+        # A batch that is retried after a leader change takes its numbers twice. None occurs here.
         assert least < new[0] < least + (700 if floor == 50 else 200)
         group = manager.get_group(1)
         assert isinstance(await anext(group.tail(taken[-1] + 100)), trioraft.Reset)
@@ -422,13 +424,12 @@ def test_a_recovery_keeps_batches_and_raises_the_call_number(
                 await one.get_group(1).change_membership(voters={1, 2})
                 assert await machine(two).read() == taken
 
-    # As after a crash, the last batches are only in the log.
-    with mock.patch.object(Applier, "finish_stopped", return_value=False):
-        taken = with_partner(tmp_path / "home", [StrictTickets], before)
-        recover(tmp_path / "home", "--token-floor", str(floor), "--new-node", f"2={tmp_path}/new")
-        taken = alone(tmp_path / "home", after)
-        trio.run(grow)
-        # The same entries are renumbered a second time, including a leap.
-        least = 2**40 + (2**32 if floor == 50 else 0)
-        recover(tmp_path / "home", "--token-floor", str(2**40))
-        alone(tmp_path / "home", after)
+    # The nodes crash, so the last batches are only in the log.
+    taken = with_partner(tmp_path / "home", [StrictTickets], before)
+    recover(tmp_path / "home", "--token-floor", str(floor), "--new-node", f"2={tmp_path}/new")
+    taken = alone(tmp_path / "home", after)
+    trio.run(grow)
+    # The same entries are renumbered a second time, including a leap.
+    least = 2**40 + (2**32 if floor == 50 else 0)
+    recover(tmp_path / "home", "--token-floor", str(2**40))
+    alone(tmp_path / "home", after)

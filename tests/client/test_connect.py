@@ -83,7 +83,7 @@ def replica(cluster: Cluster, node_id: int) -> Any:
     return cluster.nodes[node_id].machines[1]
 
 
-async def test_a_client_calls_commands_and_queries(virtual_time: None) -> None:
+async def test_a_client_calls_commands_and_queries() -> None:
     with trio.fail_after(60):
         async with (
             running_tallies() as cluster,
@@ -104,9 +104,7 @@ async def test_a_client_calls_commands_and_queries(virtual_time: None) -> None:
             assert not hasattr(tally, "commands")
 
 
-async def test_a_client_retries_while_a_restarted_node_opens_its_groups(
-    virtual_time: None,
-) -> None:
+async def test_a_client_retries_while_a_restarted_node_opens_its_groups() -> None:
     with trio.fail_after(60):
         async with running_tallies() as cluster, connect(cluster) as client:
             tally = client.open(1, Tally)
@@ -125,7 +123,7 @@ async def test_a_client_retries_while_a_restarted_node_opens_its_groups(
             assert await group.retry(attempt) == "found"
 
 
-async def test_each_command_is_applied_once_though_leaders_die(virtual_time: None) -> None:
+async def test_each_command_is_applied_once_though_leaders_die() -> None:
     answers: list[int] = []
 
     async def put(tally: Tally, caller: int) -> None:
@@ -160,7 +158,7 @@ async def test_each_command_is_applied_once_though_leaders_die(virtual_time: Non
                 assert [n for c, n in kept if c == caller] == [*range(30)]
 
 
-async def test_tail_resumes_after_a_leader_crash(virtual_time: None) -> None:
+async def test_tail_resumes_after_a_leader_crash() -> None:
     seen: list[Any] = []
 
     async def follow(client: trioraft.Cluster, after: int, last: int) -> int:
@@ -193,7 +191,7 @@ async def test_tail_resumes_after_a_leader_crash(virtual_time: None) -> None:
             await cluster.start(leader)
 
 
-async def test_client_reads_are_monotonic(virtual_time: None) -> None:
+async def test_client_reads_are_monotonic() -> None:
     with trio.fail_after(60):
         async with (
             running_tallies() as cluster,
@@ -208,7 +206,7 @@ async def test_client_reads_are_monotonic(virtual_time: None) -> None:
             assert {each.node_id for each in client._pool._connections.values()} == {1, 2, 3}
 
 
-async def test_errors_name_their_cause(virtual_time: None) -> None:
+async def test_errors_name_their_cause() -> None:
     class Other(Replicated):
         @query
         def count(self) -> int: ...
@@ -249,7 +247,7 @@ async def test_errors_name_their_cause(virtual_time: None) -> None:
                     pass
 
 
-async def test_an_unknown_command_is_never_appended(virtual_time: None) -> None:
+async def test_an_unknown_command_is_never_appended() -> None:
     class Newer(Tally):
         @command
         def clear(self) -> None: ...
@@ -280,7 +278,7 @@ async def test_an_unknown_command_is_never_appended(virtual_time: None) -> None:
             assert all(node.group().failure is None for node in cluster.running())
 
 
-async def test_a_client_detects_an_upgrade(virtual_time: None) -> None:
+async def test_a_client_detects_an_upgrade() -> None:
     class Newer(Tally):
         @command(version=2)
         def put(self, value: Any, note: str = "") -> int:
@@ -303,7 +301,7 @@ async def test_a_client_detects_an_upgrade(virtual_time: None) -> None:
             assert await newer.put(1, "note") == 1  # the client refreshes the version in use
 
 
-async def test_rights_restrict_commands_queries_and_groups(virtual_time: None) -> None:
+async def test_rights_restrict_commands_queries_and_groups() -> None:
     def allowed(service: NodeService, name: str, kind: RequestKind, group_id: int = 1) -> bool:
         waiter = Waiter()
         payload = b"\x81\x01" if kind is RequestKind.QUERY else put
@@ -336,7 +334,7 @@ async def test_rights_restrict_commands_queries_and_groups(virtual_time: None) -
                 }
 
 
-async def test_a_client_cannot_send_member_only_requests(virtual_time: None) -> None:
+async def test_a_client_cannot_send_member_only_requests() -> None:
     with trio.fail_after(60):
         async with (
             running_tallies() as cluster,
@@ -350,7 +348,7 @@ async def test_a_client_cannot_send_member_only_requests(virtual_time: None) -> 
                     await waiter.wait()
 
 
-async def test_calls_beyond_calls_max_are_rejected(virtual_time: None) -> None:
+async def test_calls_beyond_calls_max_are_rejected() -> None:
     with trio.fail_after(60):
         async with (
             running_tallies() as cluster,
@@ -368,7 +366,7 @@ async def test_calls_beyond_calls_max_are_rejected(virtual_time: None) -> None:
             assert await tally.count() == 4
 
 
-async def test_disconnecting_closes_the_clients_session(virtual_time: None) -> None:
+async def test_disconnecting_closes_the_clients_session() -> None:
     def sessions(cluster: Cluster) -> int:
         return len(driver_of(cluster.nodes[1].group()).applier.runner.sessions._sessions)
 

@@ -51,7 +51,7 @@ def wrap(monkeypatch, name, run):
 
 
 @pytest.mark.parametrize("is_client", [False, True])
-async def test_letters_are_listed_retried_and_dropped(virtual_time, is_client):
+async def test_letters_are_listed_retried_and_dropped(is_client):
     async with failed(1, Shop, nodes=3) as (cluster, client, shop):
         leader = await cluster.leader()
         api = client if is_client else next(n for n in cluster.running() if n is not leader).up
@@ -80,7 +80,7 @@ async def test_letters_are_listed_retried_and_dropped(virtual_time, is_client):
         assert await api.list_dead_letters(1) == found[1:2]
 
 
-async def test_retrying_all_takes_bounded_entries_and_does_not_loop(virtual_time, monkeypatch):
+async def test_retrying_all_takes_bounded_entries_and_does_not_loop(monkeypatch):
     monkeypatch.setattr(_letters, "_IDS_MAX", 50)
 
     async def slowly(run, *arguments):
@@ -96,7 +96,7 @@ async def test_retrying_all_takes_bounded_entries_and_does_not_loop(virtual_time
         assert last_index(cluster.nodes[1], 1) - before == 300 + 3
 
 
-async def test_pages_are_bounded_in_bytes_and_omit_later_letters(virtual_time, monkeypatch):
+async def test_pages_are_bounded_in_bytes_and_omit_later_letters(monkeypatch):
     async with failed(0) as (_, client, shop):
         for item in "abcde":
             await shop.later(0, [item * 150_000])
@@ -115,7 +115,7 @@ async def test_pages_are_bounded_in_bytes_and_omit_later_letters(virtual_time, m
         assert pages == [2, 2, 3]
 
 
-async def test_entries_fit_a_small_limit(virtual_time):
+async def test_entries_fit_a_small_limit():
     async with failed(0) as (cluster, client, _):
         shop, config = Shop(), GroupConfig(entry_bytes_max=200)
         await cluster.nodes[1].up.add_group(3, shop, members={1}, config=config)
@@ -126,7 +126,7 @@ async def test_entries_fit_a_small_limit(virtual_time):
         assert [*(await client.drop_dead_letters(3, "all")).values()] == ["dropped"] * 100
 
 
-async def test_a_letter_is_kept_while_its_backlog_is_full(virtual_time, monkeypatch):
+async def test_a_letter_is_kept_while_its_backlog_is_full(monkeypatch):
     async with failed(2, Shop) as (_, client, shop):
         await shop.later(1000, ["waiting"])
         monkeypatch.setattr(_exchange, "TIMERS_MAX", 2)
@@ -135,7 +135,7 @@ async def test_a_letter_is_kept_while_its_backlog_is_full(virtual_time, monkeypa
         assert 2 in letters(shop)
 
 
-async def test_a_lost_response_runs_no_letter_twice(virtual_time, monkeypatch):
+async def test_a_lost_response_runs_no_letter_twice(monkeypatch):
     losses = 1
 
     async def lose(run, *arguments):
@@ -157,7 +157,7 @@ async def test_a_lost_response_runs_no_letter_twice(virtual_time, monkeypatch):
         assert sorted(item for item, _ in shop.done) == [0, 1, 2]
 
 
-async def test_a_locked_object_does_not_hold_up_an_operator(virtual_time):
+async def test_a_locked_object_does_not_hold_up_an_operator():
     class Locked(StrictShop):
         @command
         def add(self, amount):
@@ -175,7 +175,7 @@ async def test_a_locked_object_does_not_hold_up_an_operator(virtual_time):
         await eventually(lambda: shop.done == [(0, None)])
 
 
-async def test_nothing_is_proposed_to_a_group_without_letters(virtual_time, monkeypatch):
+async def test_nothing_is_proposed_to_a_group_without_letters(monkeypatch):
     async with failed(0) as (cluster, client, shop):
         node = cluster.nodes[1]
         await node.up.add_group(3, Journal(), members={1})
@@ -202,7 +202,7 @@ async def test_nothing_is_proposed_to_a_group_without_letters(virtual_time, monk
         assert await client.retry_dead_letters(1, [1]) == {1: "unknown"}
 
 
-async def test_bad_arguments_are_rejected(virtual_time):
+async def test_bad_arguments_are_rejected():
     async with failed(1) as (_, client, shop):
         for ids in (None, 1, "1", b"1", [True], [-1], [2**64], await client.list_dead_letters(1)):
             with pytest.raises(ConfigError, match="dead letter"):

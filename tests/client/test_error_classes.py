@@ -108,7 +108,7 @@ def test_the_unknown_method_is_named_with_or_without_the_released_text() -> None
     assert (type(error), error.method) == (UnknownMethodError, "join")
 
 
-async def test_a_node_sends_what_releases_recognize(virtual_time: None) -> None:
+async def test_a_node_sends_what_releases_recognize() -> None:
     with trio.fail_after(60):
         async with (
             running_cluster() as cluster,
@@ -123,7 +123,7 @@ async def test_a_node_sends_what_releases_recognize(virtual_time: None) -> None:
     check_releases_recognize(plain.value, ConfigError, "is not a Replicated subclass")
 
 
-async def test_a_missing_feature_level_has_its_own_class(virtual_time: None) -> None:
+async def test_a_missing_feature_level_has_its_own_class() -> None:
     OneLog(users := Map[int]())
     calls_of(users).state.level = 2
     with trio.fail_after(60), pytest.raises(FeatureLevelError) as caught:
@@ -131,7 +131,7 @@ async def test_a_missing_feature_level_has_its_own_class(virtual_time: None) -> 
     check_releases_recognize(caught.value, VersionError, "feature level")
 
 
-async def test_a_client_tells_a_rejection_from_an_absent_node(virtual_time: None) -> None:
+async def test_a_client_tells_a_rejection_from_an_absent_node() -> None:
     with trio.fail_after(120):
         async with running_cluster() as cluster:
             await cluster.crash(1)

@@ -12,9 +12,7 @@ from .kit import connect
 
 
 @pytest.mark.parametrize("use", ["call", "barrier"])  # a backup begins with a barrier on one node
-async def test_the_first_use_does_not_wait_for_an_election_timeout(
-    virtual_time: None, use: str
-) -> None:
+async def test_the_first_use_does_not_wait_for_an_election_timeout(use: str) -> None:
     async with placing(3) as cluster:
         async with connect(cluster) as client:
             for name in "abcdef":

@@ -35,7 +35,7 @@ async def elsewhere(cluster, node_id, kind, prefix):
     raise AssertionError("the node has every group")
 
 
-async def test_one_address_reaches_groups_that_its_node_does_not_host(virtual_time):
+async def test_one_address_reaches_groups_that_its_node_does_not_host():
     async with placing(6, placement=with_maps) as cluster:
         await settle(cluster)
         tills, maps = await elsewhere(cluster, 1, Till, "t"), await elsewhere(cluster, 1, Map, "m")
@@ -64,7 +64,7 @@ async def test_one_address_reaches_groups_that_its_node_does_not_host(virtual_ti
     "fault",
     ["minority", *(pytest.param(each, marks=pytest.mark.slow) for each in ("cut off", "crash"))],
 )
-async def test_a_client_leaves_a_node_that_is_lost(virtual_time, fault):
+async def test_a_client_leaves_a_node_that_is_lost(fault):
     async with placing(6, placement=with_maps) as cluster:
         await settle(cluster)
         group = await elsewhere(cluster, 1, Map, "m")
@@ -91,7 +91,7 @@ async def test_a_client_leaves_a_node_that_is_lost(virtual_time, fault):
             assert (changes, trio.current_time() - started < 12) == ([1], True)
 
 
-async def test_a_watch_does_not_wait_on_a_replica_that_is_cut_off(virtual_time, nursery):
+async def test_a_watch_does_not_wait_on_a_replica_that_is_cut_off(nursery):
     cluster = Cluster(nursery, machine=Map)
     await cluster.start()
     leader = await cluster.leader()
@@ -108,7 +108,7 @@ async def test_a_watch_does_not_wait_on_a_replica_that_is_cut_off(virtual_time, 
         assert (change.value, seconds < 4) == (1, True)
 
 
-async def test_an_idle_client_outlives_all_its_seeds(virtual_time, nursery):
+async def test_an_idle_client_outlives_all_its_seeds(nursery):
     cluster = Cluster(nursery, nodes=6, members={1, 2, 3}, machine=Till, config=CALM)
     for node_id in (1, 2, 3):
         cluster.addresses[node_id] = {each: address_of(each) for each in (1, 2, 3)}
@@ -136,7 +136,7 @@ async def test_an_idle_client_outlives_all_its_seeds(virtual_time, nursery):
             assert (total, seconds < 0.3) == (2, True)
 
 
-async def test_an_idle_client_polls_rarely_until_its_next_call(virtual_time, nursery, monkeypatch):
+async def test_an_idle_client_polls_rarely_until_its_next_call(nursery, monkeypatch):
     polls, topology = [], METHODS["topology"].run
 
     def counted(parts):
@@ -161,7 +161,7 @@ async def test_an_idle_client_polls_rarely_until_its_next_call(virtual_time, nur
 
 
 @pytest.mark.slow
-async def test_calls_are_applied_once_while_groups_move_behind_a_balancer(virtual_time):
+async def test_calls_are_applied_once_while_groups_move_behind_a_balancer():
     async with placing(6, placement=with_maps) as cluster:
         await settle(cluster)
         async with Balancer(cluster, 1).connect() as client:
@@ -175,7 +175,7 @@ async def test_calls_are_applied_once_while_groups_move_behind_a_balancer(virtua
                 await trio.sleep(0.2)
 
 
-async def test_a_slow_response_of_a_former_member_does_not_fail_a_call(virtual_time, monkeypatch):
+async def test_a_slow_response_of_a_former_member_does_not_fail_a_call(monkeypatch):
     ask, delays = RemoteGroup.ask, [30]
 
     async def ask_former_member(self, *args):
@@ -194,7 +194,7 @@ async def test_a_slow_response_of_a_former_member_does_not_fail_a_call(virtual_t
             assert not delays
 
 
-async def test_a_balancer_may_lead_to_a_node_that_has_not_joined(virtual_time, nursery):
+async def test_a_balancer_may_lead_to_a_node_that_has_not_joined(nursery):
     cluster = Cluster(nursery, nodes=4, members={1, 2, 3}, machine=Till, config=CALM)
     cluster.addresses = {each: {n: address_of(n) for n in (1, 2, 3)} for each in (1, 2, 3)}
     cluster.addresses[4] = {4: address_of(4)}
@@ -204,7 +204,7 @@ async def test_a_balancer_may_lead_to_a_node_that_has_not_joined(virtual_time, n
         assert await client.open(1, Till).add(1) == 1
 
 
-async def test_nodes_that_cannot_relay_still_serve_their_own_groups(virtual_time, monkeypatch):
+async def test_nodes_that_cannot_relay_still_serve_their_own_groups(monkeypatch):
     monkeypatch.delitem(METHODS, "topology")
     async with placing(3, placement=with_maps) as cluster:
         for node_id in cluster.node_ids:
@@ -214,7 +214,7 @@ async def test_nodes_that_cannot_relay_still_serve_their_own_groups(virtual_time
                 assert (total, seconds < 0.3) == (node_id, True)
 
 
-async def test_a_forwarded_port_may_be_the_address_of_another_node(virtual_time):
+async def test_a_forwarded_port_may_be_the_address_of_another_node():
     async with placing(3, placement=with_maps) as cluster:
         await settle(cluster)
         for name in "abc":
@@ -228,7 +228,7 @@ async def test_a_forwarded_port_may_be_the_address_of_another_node(virtual_time)
             assert [await client.open(name, Till).add(1) for name in "abc"] == [1, 1, 1]
 
 
-async def test_proxies_of_missing_groups_are_dropped_first(virtual_time, monkeypatch):
+async def test_proxies_of_missing_groups_are_dropped_first(monkeypatch):
     monkeypatch.setattr(_proxies, "_NEW_MAX", 4)
     monkeypatch.setattr(_proxies, "_USED_MAX", 2)
     async with placing(3, placement=with_maps) as cluster, connect(cluster) as client:

@@ -37,7 +37,7 @@ async def begin_anew(cluster: Cluster) -> None:
         await node.up.add_group(1, members=cluster.members, incarnation=2)
 
 
-async def test_an_old_client_starts_afresh_in_a_recreated_group(virtual_time: None) -> None:
+async def test_an_old_client_starts_afresh_in_a_recreated_group() -> None:
     with trio.fail_after(120):
         async with running_tallies() as cluster, connect(cluster) as former:
             old = former.open(1, Tally)
@@ -63,9 +63,7 @@ async def test_an_old_client_starts_afresh_in_a_recreated_group(virtual_time: No
                 assert (await anext(tail)).index == 1  # type: ignore[union-attr]  # as above
 
 
-async def test_wait_change_detects_a_recreated_group(
-    virtual_time: None,
-) -> None:
+async def test_wait_change_detects_a_recreated_group() -> None:
     with trio.fail_after(120):
         async with running_tallies() as cluster, connect(cluster) as client:
             tally = client.open(1, Tally)
@@ -76,7 +74,7 @@ async def test_wait_change_detects_a_recreated_group(
             assert await tally.wait_change(shown) < shown
 
 
-async def test_a_partitioned_member_does_not_stall_clients(virtual_time: None) -> None:
+async def test_a_partitioned_member_does_not_stall_clients() -> None:
     with trio.fail_after(120):
         async with running_tallies() as cluster, connect(cluster) as client:
             tally = client.open(1, Tally)
@@ -111,7 +109,7 @@ async def test_a_partitioned_member_does_not_stall_clients(virtual_time: None) -
             assert seen == [*range(5)]
 
 
-async def test_a_client_cannot_set_the_session_limit(virtual_time: None) -> None:
+async def test_a_client_cannot_set_the_session_limit() -> None:
     with trio.fail_after(60):
         async with (
             running_tallies() as cluster,
@@ -128,7 +126,7 @@ async def test_a_client_cannot_set_the_session_limit(virtual_time: None) -> None
             assert len(sessions) == 2
 
 
-async def test_the_first_command_of_a_reader_waits_for_a_leader(virtual_time: None) -> None:
+async def test_the_first_command_of_a_reader_waits_for_a_leader() -> None:
     with trio.fail_after(60):
         async with running_tallies() as cluster, connect(cluster) as client:
             tally = client.open(1, Tally)
@@ -143,7 +141,7 @@ async def test_the_first_command_of_a_reader_waits_for_a_leader(virtual_time: No
             assert await tally.count() == 1
 
 
-async def test_calls_on_a_closed_connection_fail_at_once(virtual_time: None) -> None:
+async def test_calls_on_a_closed_connection_fail_at_once() -> None:
     with trio.fail_after(60):
         async with running_tallies() as cluster:
             async with connect(cluster) as client:
@@ -160,7 +158,7 @@ async def test_calls_on_a_closed_connection_fail_at_once(virtual_time: None) -> 
 
 
 async def test_a_rejection_after_a_lost_response_has_an_unknown_outcome(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with trio.fail_after(60):
         async with running_tallies() as cluster, connect(cluster) as client:

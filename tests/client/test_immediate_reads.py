@@ -51,9 +51,7 @@ async def leased() -> AsyncIterator[tuple[Cluster, SimNode, Any]]:
             yield cluster, await cluster.leader(), pot
 
 
-async def test_lease_and_stale_reads_need_no_task(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_lease_and_stale_reads_need_no_task(monkeypatch: pytest.MonkeyPatch) -> None:
     async with leased() as (_, _, pot):
         methods, execute = [], InboundCalls._execute
 
@@ -71,7 +69,7 @@ async def test_lease_and_stale_reads_need_no_task(
 
 
 async def test_results_rights_and_errors_are_those_of_a_task(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     clients = {
         "reader": Rights({"query"}),
@@ -105,7 +103,7 @@ async def test_results_rights_and_errors_are_those_of_a_task(
             service.call_now(ANYONE, "read", [1, SHARE, "lease"])
 
 
-async def test_other_reads_are_left_to_a_task(virtual_time: None) -> None:
+async def test_other_reads_are_left_to_a_task() -> None:
     async with leased() as (cluster, leader, _):
         service = NodeService(leader.up._operations, {})
         for arguments in (
@@ -122,7 +120,7 @@ async def test_other_reads_are_left_to_a_task(virtual_time: None) -> None:
 
 @pytest.mark.parametrize("event", ["lease expires", "long walk"])
 async def test_a_read_that_cannot_finish_at_once_is_repeated(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch, event: str
+    monkeypatch: pytest.MonkeyPatch, event: str
 ) -> None:
     original = QueryRunner.answer
 

@@ -25,9 +25,7 @@ from trioraft.manager.service._methods import METHODS, Method
 from .kit import connect
 
 
-async def test_a_client_has_the_operations_of_a_manager(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_client_has_the_operations_of_a_manager(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_cluster, "_PAGE", 2)
     async with placing(3) as cluster, connect(cluster, 2) as client:
         manager = cluster.nodes[1].up
@@ -54,7 +52,7 @@ async def test_a_client_has_the_operations_of_a_manager(
                 break
 
 
-async def test_a_client_keeps_no_proxy_of_a_deleted_group(virtual_time: None) -> None:
+async def test_a_client_keeps_no_proxy_of_a_deleted_group() -> None:
     async with placing(3) as cluster, connect(cluster, 2) as client:
         created = weakref.ref(await client.create_group("jobs", Jobs))
         opened = weakref.ref(client.open("jobs", Jobs))
@@ -67,7 +65,7 @@ async def test_a_client_keeps_no_proxy_of_a_deleted_group(virtual_time: None) ->
 
 
 async def test_a_delete_whose_response_is_lost_is_not_repeated(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with placing(3) as cluster, connect(cluster, 2) as client:
 
@@ -84,9 +82,7 @@ async def test_a_delete_whose_response_is_lost_is_not_repeated(
             await client.delete_group("jobs")
 
 
-async def test_names_resolve_on_nodes_without_locate_group(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_names_resolve_on_nodes_without_locate_group(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(METHODS, "locate-group")
     async with placing(3) as cluster, connect(cluster, 2) as client:
         with pytest.raises(GroupNotFoundError, match="there is no group 'jobs'"):
@@ -96,7 +92,7 @@ async def test_names_resolve_on_nodes_without_locate_group(
 
 
 async def test_a_group_is_found_on_nodes_that_joined_after_the_client_connected(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with placing(3) as cluster:
         monkeypatch.setitem(
@@ -110,7 +106,7 @@ async def test_a_group_is_found_on_nodes_that_joined_after_the_client_connected(
             assert {group.nodes for group in await named.list_groups()} != {(2,)}
 
 
-async def test_wait_covers_the_whole_start_of_a_cluster(virtual_time: None) -> None:
+async def test_wait_covers_the_whole_start_of_a_cluster() -> None:
     async with placing(4, started=[4]) as cluster, trio.open_nursery() as nursery:
 
         async def start() -> None:
@@ -132,7 +128,7 @@ async def test_wait_covers_the_whole_start_of_a_cluster(virtual_time: None) -> N
             assert await jobs.finish() in {1, 2}
 
 
-async def test_wait_is_bounded_and_skips_permanent_errors(virtual_time: None) -> None:
+async def test_wait_is_bounded_and_skips_permanent_errors() -> None:
     async with placing(3, started=[1, 2]) as cluster:
         started = trio.current_time()
         with pytest.raises(TransportError, match="in cluster 'other', but this node is not"):
@@ -158,7 +154,7 @@ async def test_an_invalid_wait(wait: object) -> None:
 
 @pytest.mark.parametrize("stall", [30, math.inf])
 async def test_nodes_that_are_too_slow_to_greet_are_retried_for_patience(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch, stall: float
+    monkeypatch: pytest.MonkeyPatch, stall: float
 ) -> None:
     greet = _connection.greet
 

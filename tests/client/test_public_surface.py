@@ -38,7 +38,7 @@ def test_the_client_imports_only_value_types_from_group() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:Cluster.* is deprecated")
-async def test_the_deprecated_members_of_cluster_work(virtual_time: None) -> None:
+async def test_the_deprecated_members_of_cluster_work() -> None:
     network = trioraft.MemoryNetwork()
     async with (
         trioraft.open_manager(

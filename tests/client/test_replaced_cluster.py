@@ -28,7 +28,7 @@ class Addresses:
 
 
 @pytest.fixture
-async def world(virtual_time):
+async def world():
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
         first, second = [await enter(placing(3, seed=n, placement=with_maps)) for n in (1, 2)]

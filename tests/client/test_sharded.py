@@ -14,7 +14,7 @@ from trioraft.objects import Map, ShardedMap
 from .kit import Till, connect, with_maps
 
 
-async def test_clients_and_managers_share_a_sharded_map(virtual_time):
+async def test_clients_and_managers_share_a_sharded_map():
     async with placing(4, placement=with_maps) as cluster, connect(cluster) as client:
         await settle(cluster)
         manager = cluster.nodes[4].up
@@ -37,7 +37,7 @@ async def test_clients_and_managers_share_a_sharded_map(virtual_time):
         assert await (await manager.open_sharded_map("prices")).scan() == ([], None)
 
 
-async def test_an_interrupted_creation_is_finished_with_the_same_count(virtual_time):
+async def test_an_interrupted_creation_is_finished_with_the_same_count():
     async with placing(3, placement=with_maps) as cluster, connect(cluster) as client:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(lambda: client.create_sharded_map("users", shards=10))
@@ -52,7 +52,7 @@ async def test_an_interrupted_creation_is_finished_with_the_same_count(virtual_t
         assert len(await client.list_groups()) == 11
 
 
-async def test_concurrent_creations_agree_on_one_count(virtual_time):
+async def test_concurrent_creations_agree_on_one_count():
     async with placing(3, placement=with_maps) as cluster:
         counts = []
 
@@ -70,7 +70,7 @@ async def test_concurrent_creations_agree_on_one_count(virtual_time):
         assert len(await cluster.nodes[1].up.list_groups()) == max(counts) + 1
 
 
-async def test_bad_arguments_create_nothing(virtual_time):
+async def test_bad_arguments_create_nothing():
     async with placing(3, placement=with_maps) as cluster, connect(cluster) as client:
         for name, kind, shards in [
             *(("a", Map, each) for each in (0, 1025, True, "4")),
@@ -84,7 +84,7 @@ async def test_bad_arguments_create_nothing(virtual_time):
         assert await client.list_groups() == []
 
 
-async def test_an_ordinary_map_is_not_taken_for_the_record(virtual_time):
+async def test_an_ordinary_map_is_not_taken_for_the_record():
     async with placing(3, placement=with_maps) as cluster, connect(cluster) as client:
         own = await client.create_group("db/shards", Map)
         await own.put("east", 1)

@@ -94,7 +94,7 @@ async def test_only_a_rejected_batch_has_certainly_not_run(error, expected):
 
 
 @pytest.mark.parametrize("is_direct", [True, False])
-async def test_lease_reads_share_a_request(virtual_time, batches, is_direct):
+async def test_lease_reads_share_a_request(batches, is_direct):
     async with leased() as cluster:
         balancer = Balancer(cluster, (await cluster.leader()).node_id % 3 + 1)
         async with connect(cluster) if is_direct else balancer.connect() as client:
@@ -107,7 +107,7 @@ async def test_lease_reads_share_a_request(virtual_time, batches, is_direct):
             assert await gather(board.share, [1, 2]) == [600, 300]
 
 
-async def test_lease_reads_outlive_the_caller_that_sent_them(virtual_time, batches):
+async def test_lease_reads_outlive_the_caller_that_sent_them(batches):
     async with leased() as cluster, connect(cluster) as client:
         board, timeouts = client.open(1, Leased), [9, 9, 9, 0, 9]
         await board.share(1)
@@ -120,7 +120,7 @@ async def test_lease_reads_outlive_the_caller_that_sent_them(virtual_time, batch
         assert batches == [4]
 
 
-async def test_lease_reads_end_with_their_client(virtual_time):
+async def test_lease_reads_end_with_their_client():
     async def read(board):
         assert all(isinstance(each, RaftError) for each in await gather(board.share, [1] * 5))
 
@@ -152,6 +152,7 @@ async def test_lease_reads_wait_for_a_lock_and_for_their_condition(batches):
         assert max(batches) >= 9
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("contact", [1, 2], ids=["relayed", "direct"])
 async def test_each_call_needs_its_right(tmp_path, monkeypatch, batches, contact):
     mint, clients = (

@@ -20,6 +20,8 @@ from trioraft.sessions._session_table import encode_call, encode_open
 from trioraft.transport import _server, open_stream, parse_address
 from trioraft.wire import RequestKind
 
+pytestmark = pytest.mark.real
+
 PLAIN = trioraft.TcpTransportConfig(insecure=True)
 
 

@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 import trio
 
+pytestmark = pytest.mark.real
+
 linux_uring = pytest.importorskip("caio.linux_uring", exc_type=ImportError)
 
 

@@ -10,7 +10,10 @@ import pytest
 
 from tests import progress
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="specific to Linux")
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.skipif(sys.platform != "linux", reason="specific to Linux"),
+]
 
 
 def test_a_nonblocking_read_works_or_fails_in_a_known_way(tmp_path: Path) -> None:

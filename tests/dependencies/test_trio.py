@@ -7,6 +7,8 @@ from typing import Any
 import pytest
 import trio
 
+pytestmark = pytest.mark.real
+
 
 class Result:
     """Like the library's waiters, this has `unwrap` but is not an `outcome.Outcome`."""

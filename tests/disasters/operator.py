@@ -116,7 +116,7 @@ class Operator:
         elif action["clear"]:
             await self._clear(node_ids)
         elif action["replace"]:
-            await site.stop([COPY + subject])
+            await site.stop([COPY + subject], crash=True)
             await self._clear([subject])
             self.lost.add(subject)
         elif action["join"]:
@@ -126,7 +126,7 @@ class Operator:
         elif action["start"]:
             await site.try_start([each for each in site.node_ids if each not in site.up])
         else:
-            await site.stop([each for each in site.up if each > COPY])
+            await site.stop([each for each in site.up if each > COPY], crash=True)
         return True
 
     def _member(self) -> int:
@@ -152,14 +152,14 @@ class Operator:
         raise AssertionError(f"node {node_id} does not become ready: {reason}")
 
     async def _clear(self, node_ids: Collection[int]) -> None:
-        await self.site.stop(node_ids)
+        await self.site.stop(node_ids, crash=True)
         for node_id in node_ids:
             if await (path := trio.Path(f"d{node_id}")).exists():
                 await path.rename(f"aside-{next(self._asides)}")
 
     async def _force_recovery(self) -> None:
         site = self.site
-        await site.stop([*site.up])
+        await site.stop([*site.up], crash=True)
         await self._clear(self.lost)
         survivors = [each for each in site.node_ids if each not in self.lost]
         await recover(site, survivors, has_one_host=site.rng.random() < 0.5)

@@ -17,6 +17,7 @@ import trio
 
 import trioraft
 from tests.cli.kit import Ran
+from tests.crashes import crash_at_stop
 from trioraft._types import DIRECTORY
 from trioraft.cli._main import _parser
 from trioraft.cli._output import CommandError
@@ -109,11 +110,20 @@ class Site:
         del self.up[number]
         stopped.set()
 
-    async def stop(self, node_ids: Collection[int], *, crash: bool = False) -> None:
-        """Stop nodes at the same moment. A crash skips the final snapshots."""
+    async def stop(
+        self, node_ids: Collection[int], *, crash: bool = False, abrupt: bool = False
+    ) -> None:
+        """Stop nodes at the same moment.
+
+        Args:
+            crash: they die before their final snapshots, and so replay their logs.
+            abrupt: they do not hand their groups over or notify their peers.
+        """
         events = {each: self._stops.pop(each) for each in node_ids if each in self._stops}
         for node_id, (stop, _, scope) in events.items():
             if crash:
+                crash_at_stop(self.up[node_id])
+            if abrupt:
                 self.network.kill(node_id)
                 scope.cancel()
             else:

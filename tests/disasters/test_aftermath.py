@@ -16,7 +16,6 @@ from trioraft.manager import search_groups
 @pytest.mark.parametrize("corrupt", [[3], pytest.param([1, 3], marks=pytest.mark.slow)])
 @pytest.mark.parametrize("files", ["wal/*.wal", "group-*/snapshots/*.snap"])
 async def test_a_node_that_is_rebuilt_after_a_recovery_is_not_disputed(
-    virtual_time: None,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     files: str,
@@ -29,20 +28,21 @@ async def test_a_node_that_is_rebuilt_after_a_recovery_is_not_disputed(
         for node_id in corrupt:
             assert (await site.run("snapshot directory", node_id)).code == 0
         await site.create("jobs", 3)
-        await site.stop([1, 2, 3])
+        await site.stop([1, 2, 3], crash=True)
         for node_id in corrupt:
             _corrupt(tmp_path / f"d{node_id}", files)
         assert (await site.run("recover d1 d2 d3 --as-only-voter --yes")).code == 0
         await site.start([1, 2])
         await trio.sleep(10)
-        await site.stop([2])  # after a restart, both peers announce the recovered directory
+        # After a restart, both peers announce the recovered directory.
+        await site.stop([2], crash=True)
         await site.start([2])
         await trio.sleep(5)
         await site.start([3])
         await trio.sleep(20)
         assert "recovered group directory" not in (await site.run("status", 3)).out
         assert (await site.run("rebalance --wait", 2)).code == 0
-        await site.stop([2])  # each handshake compares the directories again
+        await site.stop([2], crash=True)  # each handshake compares the directories again
         await site.start([2])
         await trio.sleep(10)
         assert "All is well" in (await site.run("status", 3)).out
@@ -57,13 +57,13 @@ def _corrupt(directory: Path, files: str) -> None:
 
 
 async def test_a_snapshot_of_a_closed_group_includes_its_log(
-    virtual_time: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with open_site(tmp_path, monkeypatch, 3, random.Random(1)) as site:
         for name in "abc":  # a start opens one of them
             await site.create(name, 3)
             await site.write(name)
-        await site.stop([1, 2, 3])
+        await site.stop([1, 2, 3], crash=True)
         await site.start([2])
         assert "cannot tell whether" in (await site.run("snapshot a", 2)).err
         await site.start([1, 3])
@@ -73,18 +73,18 @@ async def test_a_snapshot_of_a_closed_group_includes_its_log(
             ran = await site.run(f"snapshot {name}", 2)
             assert ran.code == 0, ran.err
 
-        await site.stop([1, 3])
+        await site.stop([1, 3], crash=True)
         assert (await site.run("snapshot a", 2)).code == 0, "it needs no majority"
 
 
 async def test_peers_report_a_corrupt_replica_by_name(
-    virtual_time: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("trioraft.manager.repair._repairer.REPAIRS_MAX", 0)
     async with open_site(tmp_path, monkeypatch, 3, random.Random(1)) as site:
         await site.create("jobs", 3)
         assert (await site.run("snapshot jobs", 3)).code == 0
-        await site.stop([3])
+        await site.stop([3], crash=True)
         _corrupt(tmp_path / "d3", f"group-{site.ids['jobs']}/snapshots/*.snap")
         await site.start([3])
         await trio.sleep(8)
@@ -98,10 +98,10 @@ async def test_peers_report_a_corrupt_replica_by_name(
 
 
 async def test_an_empty_node_file_names_the_next_step(
-    virtual_time: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with open_site(tmp_path, monkeypatch, 3, random.Random(1)) as site:
-        await site.stop([3])
+        await site.stop([3], crash=True)
         await trio.Path("d3/node.toml").write_bytes(b"")
         with pytest.raises(CorruptLogError, match="lost its disk"):
             await site.start([3])

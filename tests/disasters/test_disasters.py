@@ -43,7 +43,7 @@ class Scene:
     async def stop(self, node_ids: Collection[int]) -> None:
         crash = self.site.rng.random() < 0.6
         self.site.note(f"nodes {sorted(node_ids)} {'crash' if crash else 'stop'}")
-        await self.site.stop(node_ids, crash=crash)
+        await self.site.stop(node_ids, crash=True, abrupt=crash)
 
 
 def has_majority(voters: Collection[int], without: Collection[int]) -> bool:
@@ -180,7 +180,6 @@ async def check(scene: Scene) -> None:
             assert site.up[node_id].get_group(group.id).status().voters == {*group.nodes}, group
 
 
-@pytest.mark.usefixtures("virtual_time")
 async def test_a_cluster_survives_random_disasters(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

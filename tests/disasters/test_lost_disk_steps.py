@@ -18,7 +18,7 @@ from trioraft._types import DIRECTORY
 from trioraft.manager import why_not_ready
 
 
-async def test_half_of_the_nodes_can_be_drained_while_they_are_down(virtual_time: None) -> None:
+async def test_half_of_the_nodes_can_be_drained_while_they_are_down() -> None:
     async with placing(4) as cluster:
         one = cluster.nodes[1].up
         assert (await one.create_group("jobs", Jobs)).nodes == (1, 2, 3)
@@ -29,7 +29,7 @@ async def test_half_of_the_nodes_can_be_drained_while_they_are_down(virtual_time
         assert (await one.find_group("jobs")).nodes == (1, 2)
 
 
-async def test_a_group_without_a_majority_needs_a_recovery(virtual_time: None) -> None:
+async def test_a_group_without_a_majority_needs_a_recovery() -> None:
     async with placing(5) as cluster:
         await cluster.nodes[1].up.create_group("early", Jobs)
         assert {4, 5} < {*(await cluster.nodes[1].up.create_group("jobs", Jobs)).nodes}
@@ -43,9 +43,7 @@ async def test_a_group_without_a_majority_needs_a_recovery(virtual_time: None) -
         assert "`trioraft status` on a member" in (why_not_ready(cluster.nodes[4].up) or "")
 
 
-async def test_all_empty_nodes_are_drained_together_once_their_own_groups_are_given_up(
-    virtual_time: None,
-) -> None:
+async def test_all_empty_nodes_are_drained_together_once_their_own_groups_are_given_up() -> None:
     async with placing(4) as cluster:
         one = cluster.nodes[1].up
         await one.create_group("jobs", Jobs)
@@ -60,14 +58,14 @@ async def test_all_empty_nodes_are_drained_together_once_their_own_groups_are_gi
 
 
 async def test_a_node_that_a_copy_has_superseded_does_not_blame_the_network(
-    virtual_time: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with open_site(tmp_path, monkeypatch, 3, random.Random(1)) as site:
-        await site.stop([3])
+        await site.stop([3], crash=True)
         shutil.copytree("d3", f"d{COPY + 3}")
         await site.start([COPY + 3])
         await trio.sleep(1)
-        await site.stop([COPY + 3])
+        await site.stop([COPY + 3], crash=True)
         await site.start([3])
         await trio.sleep(6)
         ran = await site.run("status", 3)
@@ -76,10 +74,10 @@ async def test_a_node_that_a_copy_has_superseded_does_not_blame_the_network(
 
 
 async def test_members_report_the_lost_disk_of_a_node_that_cannot_join(
-    virtual_time: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with open_site(tmp_path, monkeypatch, 3, random.Random(1)) as site:
-        await site.stop([3])
+        await site.stop([3], crash=True)
         shutil.rmtree("d3")
         await trio.sleep(4)
         site.joining.add(3)
@@ -89,7 +87,7 @@ async def test_members_report_the_lost_disk_of_a_node_that_cannot_join(
 
 
 async def test_a_copy_does_not_serve_a_group_of_one_before_it_is_rejected(
-    virtual_time: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with open_site(tmp_path, monkeypatch, 3, random.Random(1)) as site:
         await site.create("solo", 1)
@@ -100,15 +98,13 @@ async def test_a_copy_does_not_serve_a_group_of_one_before_it_is_rejected(
         async with site.connect([address_of(COPY + 1)]) as client:
             with trio.fail_after(30):  # the client moves on to the original
                 assert await client.open(site.ids["solo"], Journal).add(3) == [1, 2, 3]
-        await site.stop([*site.up])
+        await site.stop([*site.up], crash=True)
         await site.start([1])  # without its peers, the original serves after a timeout
         async with site.connect([address_of(1)]) as client:
             assert (await client.open(site.ids["solo"], Journal).add(4)) == [1, 2, 3, 4]
 
 
-async def test_a_learner_notices_that_the_directory_has_lost_its_majority(
-    virtual_time: None,
-) -> None:
+async def test_a_learner_notices_that_the_directory_has_lost_its_majority() -> None:
     async with placing(4) as cluster:
         await trio.sleep(15)
         status = cluster.nodes[4].up.get_group(DIRECTORY).status()

@@ -25,8 +25,8 @@ async def holders_of(site: Site) -> dict[str, Collection[int]]:
 
 async def lose(site: Site, lost: Collection[int]) -> list[int]:
     """Stop all nodes, destroy some disks, and return the survivors."""
-    await site.stop(lost)
-    await site.stop(site.node_ids)
+    await site.stop(lost, crash=True)
+    await site.stop(site.node_ids, crash=True)
     for node_id in lost:
         shutil.rmtree(f"d{node_id}")
     return [node_id for node_id in site.node_ids if node_id not in lost]
@@ -66,7 +66,7 @@ async def lost_disks(site: Site) -> None:
         assert (await site.run("snapshot directory")).code == 0
     holders = await holders_of(site)
     lagging = rng.choice(site.node_ids)
-    await site.stop([lagging])
+    await site.stop([lagging], crash=True)
     await site.any().delete_group("deleted")
     behind = {}
     for name in "abcd":
@@ -95,7 +95,6 @@ async def lost_disks(site: Site) -> None:
     await check(site, holders, lost, behind)
 
 
-@pytest.mark.usefixtures("virtual_time")
 async def test_a_survivor_has_missed_changes_of_the_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
@@ -103,7 +102,6 @@ async def test_a_survivor_has_missed_changes_of_the_directory(
         await lost_disks(site)
 
 
-@pytest.mark.usefixtures("virtual_time")
 @pytest.mark.parametrize("lost", [(2, 3), (1, 2, 3), (4, 5)])
 async def test_the_directory_loses_some_all_or_none_of_its_voters(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lost: tuple[int, ...]
@@ -125,13 +123,12 @@ async def test_the_directory_loses_some_all_or_none_of_its_voters(
         assert list(tmp_path.glob("d*/set-aside/*.backup"))
 
 
-@pytest.mark.usefixtures("virtual_time")
 async def test_a_survivor_turns_up_with_a_group_that_the_directory_lacks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with open_site(tmp_path, monkeypatch, 5, random.Random(1)) as site:
         await site.create("early", 3)
-        await site.stop([1])
+        await site.stop([1], crash=True)
         await site.create("late", 3)
         holders = (await site.any().find_group("late")).nodes
         assert {4, 5} <= {*holders}
@@ -145,7 +142,6 @@ async def test_a_survivor_turns_up_with_a_group_that_the_directory_lacks(
         await check(site, {"early": (1, 2, 3), name: holders}, (2, 3), {})
 
 
-@pytest.mark.usefixtures("virtual_time")
 async def test_a_majority_that_was_overlooked_is_not_set_aside(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -157,7 +153,7 @@ async def test_a_majority_that_was_overlooked_is_not_set_aside(
         Path("torn").write_bytes(Path("2.survey").read_bytes()[:-9])
         await site.start([2])
         await trio.sleep(5)
-        await site.stop([2])
+        await site.stop([2], crash=True)
         for line, text in (
             (f"d1 2.survey {ALONE}", "pass the survey of d1 too"),
             (f"d1 1.survey 1.survey {ALONE}", "second survey of node 1"),
@@ -173,12 +169,11 @@ async def test_a_majority_that_was_overlooked_is_not_set_aside(
         assert "group orders was recovered on node 1, although nodes 2 and 3" in ran.err
         await site.start([2, 3])
         assert await site.write("orders") == [1]
-        await site.stop([2, 3])
+        await site.stop([2, 3], crash=True)
         ran = await site.run(f"recover d2 1.survey 2.survey {ALONE}")
         assert "d2 has changed since its survey" in ran.err
 
 
-@pytest.mark.usefixtures("virtual_time")
 async def test_recovering_one_group_does_not_split_the_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

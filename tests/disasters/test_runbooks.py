@@ -46,13 +46,13 @@ class Operator:
                 await self.run(line.removeprefix("$ trioraft "))
 
     async def lose(self, *node_ids: int) -> None:
-        await self.site.stop(node_ids)
+        await self.site.stop(node_ids, crash=True)
         for node_id in node_ids:
             await trio.Path(f"d{node_id}").rename(f"lost-{node_id}")
 
     async def recover_node_1(self) -> None:
         await self.lose(2, 3)
-        await self.site.stop([1])
+        await self.site.stop([1], crash=True)
         await self.run("recover d1 --as-only-voter --yes")
         await self.site.start([1])
         await self.site.settle()
@@ -98,7 +98,7 @@ def test_each_runbook_has_a_test() -> None:
     assert {f"test_{name.replace('-', '_')}" for name in RUNBOOKS} <= globals().keys()
 
 
-async def test_replace_a_running_node(virtual_time: None, cluster_of: Opener) -> None:
+async def test_replace_a_running_node(cluster_of: Opener) -> None:
     async with cluster_of(3) as operator:
         await operator.lose(3)
         await operator.site.start([3])
@@ -109,7 +109,7 @@ async def test_replace_a_running_node(virtual_time: None, cluster_of: Opener) ->
 
 
 async def test_a_rebalance_does_not_wait_long_for_a_node_that_stays_down(
-    virtual_time: None, cluster_of: Opener
+    cluster_of: Opener,
 ) -> None:
     async with cluster_of(3) as operator:
         await operator.lose(3)
@@ -123,21 +123,21 @@ async def test_a_rebalance_does_not_wait_long_for_a_node_that_stays_down(
         await operator.check(1, 2)
 
 
-async def test_replace_by_joining(virtual_time: None, cluster_of: Opener) -> None:
+async def test_replace_by_joining(cluster_of: Opener) -> None:
     async with cluster_of(3) as operator:
         await operator.recover_node_1()
         await operator.run("recover d1 --new-node 2=d2 3=d3")
         await operator.site.start([2, 3])
         await operator.run("rebalance --wait")
         await operator.check(1, 2, 3)
-        await operator.site.stop([3])
+        await operator.site.stop([3], crash=True)
         shutil.rmtree("d3")
         await trio.sleep(10)
         await operator.follow("replace-by-joining")
         await operator.check(1, 2, 3)
 
 
-async def test_rejoin_an_old_node(virtual_time: None, cluster_of: Opener) -> None:
+async def test_rejoin_an_old_node(cluster_of: Opener) -> None:
     async with cluster_of(3) as operator:
         site = operator.site
         await operator.recover_node_1()
@@ -155,7 +155,7 @@ async def test_rejoin_an_old_node(virtual_time: None, cluster_of: Opener) -> Non
         await operator.check(1, 2)
 
 
-async def test_forget_a_node(virtual_time: None, cluster_of: Opener) -> None:
+async def test_forget_a_node(cluster_of: Opener) -> None:
     async with cluster_of(4) as operator:
         await operator.site.create("other", 3)
         assert 4 in (await operator.site.any().find_group("other")).nodes
@@ -167,7 +167,7 @@ async def test_forget_a_node(virtual_time: None, cluster_of: Opener) -> None:
         assert (await operator.site.any().find_group("other")).nodes == (1, 2, 3)
 
 
-async def test_settle_dead_letters(virtual_time: None, cluster_of: Opener) -> None:
+async def test_settle_dead_letters(cluster_of: Opener) -> None:
     async with cluster_of(3) as operator:
         await operator.run("create-group mail Queue")
         queue = operator.site.any().open("mail", Queue[str])
@@ -182,12 +182,12 @@ async def test_settle_dead_letters(virtual_time: None, cluster_of: Opener) -> No
 
 
 async def test_delete_a_leftover_group(
-    virtual_time: None, cluster_of: Opener, caplog: pytest.LogCaptureFixture
+    cluster_of: Opener, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with cluster_of(3) as operator:
         site, run = operator.site, operator.run
         leftover = site.ids["notes"]
-        await site.stop([1])
+        await site.stop([1], crash=True)
         await trio.sleep(10)
         await run("rebalance --without 1 --wait")
         await trio.sleep(10)
@@ -215,7 +215,7 @@ async def test_delete_a_leftover_group(
 
 
 @pytest.mark.parametrize("has_surveys", [False, True])
-async def test_forced_recovery(virtual_time: None, cluster_of: Opener, has_surveys: bool) -> None:
+async def test_forced_recovery(cluster_of: Opener, has_surveys: bool) -> None:
     text = (DOCS / "backup.md").read_text().partition("## Forced recovery")[2]
     lines = re.findall(r"\$ trioraft (.*)", text.partition("### What")[0].replace("data-", "d"))
     recover, new_nodes, rebalance, survey, recover_one = lines
@@ -223,7 +223,7 @@ async def test_forced_recovery(virtual_time: None, cluster_of: Opener, has_surve
         site = operator.site
         assert (await site.any().find_group("notes")).nodes == (1, 2, 3)
         await operator.lose(2, 3)
-        await site.stop([1, 4, 5])
+        await site.stop([1, 4, 5], crash=True)
         if has_surveys:
             for line in (survey, f"{recover_one} --yes"):
                 for node_id in (4, 1, 5):

@@ -104,6 +104,7 @@ def test_a_proposal_of_the_years_scenario_stays_within_its_size_bound() -> None:
     assert len(payload) <= years.SLOT_BYTES_MAX
 
 
+@pytest.mark.real
 def test_years_fails_if_the_full_load_outruns_the_third_node(monkeypatch, tmp_path) -> None:
     monkeypatch.setattr(years.Years, "run", lambda _: {"catch_up": {"under_full_load": False}})
     with pytest.raises(SystemExit, match="has not caught up after 120 s of the full load"):
@@ -147,9 +148,7 @@ class Manager:
         return self.group
 
 
-async def test_a_steady_load_counts_acknowledgements_and_retries_rejections(
-    virtual_time: None,
-) -> None:
+async def test_a_steady_load_counts_acknowledgements_and_retries_rejections() -> None:
     manager: Any = Manager()
     load = SteadyLoad(manager, {"groups": [1], "clients": 3, "bytes": 8, "count": 10, "pause": 0})
     await load.run()

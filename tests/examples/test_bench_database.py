@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 from benchmarks.database import measure
+
+pytestmark = pytest.mark.real
 
 
 async def test_each_object_is_measured() -> None:

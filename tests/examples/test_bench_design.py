@@ -8,6 +8,8 @@ import pytest
 import trio
 from benchmarks import cli, embedded, primitives, tls, variants
 
+pytestmark = pytest.mark.real
+
 
 async def test_each_primitive_is_measured():
     with trio.fail_after(60):
@@ -18,6 +20,7 @@ async def test_each_primitive_is_measured():
     assert min(times) > 0
 
 
+@pytest.mark.processes
 def test_an_unusable_python_is_named(tmp_path):
     with pytest.raises(SystemExit, match=r"nowhere cannot run a node.*examples"):
         cli.main(["--scenario", "variants", "--pythons", str(tmp_path / "nowhere")])

@@ -14,6 +14,8 @@ from benchmarks.objects import rows, scenario
 from benchmarks.objects.rows import BEFORE, OWN, Row
 from benchmarks.objects.systems import export
 
+pytestmark = pytest.mark.real
+
 ROOT = Path(__file__).resolve().parents[2]
 
 

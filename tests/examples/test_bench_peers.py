@@ -70,6 +70,7 @@ def frame(kind: int, flags: int, stream: int, body: bytes = b"") -> bytes:
 HEADERS, DATA, END, RESET, SETTINGS = 1, 0, 1, 3, 4
 
 
+@pytest.mark.real
 def test_an_etcd_write_is_acknowledged_by_its_stream(etcd: Server) -> None:
     etcd.client.write(7, 1, b"first")
     etcd.client.write(8, 1, b"second")
@@ -88,6 +89,7 @@ def test_an_etcd_write_is_acknowledged_by_its_stream(etcd: Server) -> None:
     assert etcd.answer(frame(DATA, 0, 1)) == [7]
 
 
+@pytest.mark.real
 def test_a_write_that_etcd_rejects_is_an_error(etcd: Server) -> None:
     etcd.client.write(7, 1, b"command")
     with pytest.raises(SystemExit, match="rejected"):
@@ -96,6 +98,7 @@ def test_a_write_that_etcd_rejects_is_an_error(etcd: Server) -> None:
         etcd.answer(frame(RESET, 0, 1, bytes(4)))
 
 
+@pytest.mark.real
 def test_a_nats_write_is_acknowledged_by_its_number(nats: Server) -> None:
     nats.client.write(7, 1, b"first")
     nats.client.write(8, 2, b"second")
@@ -109,6 +112,7 @@ def test_a_nats_write_is_acknowledged_by_its_number(nats: Server) -> None:
         nats.answer(message % (first, 10, b'{"error":1'))
 
 
+@pytest.mark.real
 def test_a_server_that_goes_away_is_an_error(nats: Server) -> None:
     nats._socket.close()
     with pytest.raises(SystemExit, match="closed"):

@@ -165,9 +165,7 @@ async def test_a_replica_is_deleted_after_its_removal_commits_and_may_rejoin() -
     assert {method for _, method, _, _ in client.asked} == {"PUT"}
 
 
-async def test_a_replica_unaware_of_its_removal_is_deleted_by_force(
-    virtual_time: None,
-) -> None:
+async def test_a_replica_unaware_of_its_removal_is_deleted_by_force() -> None:
     client = FakeClient()
     client.answers = lambda _node_id, method, path: (
         RejectedError("group-exists", "it votes")
@@ -232,9 +230,7 @@ def test_an_action_that_never_succeeded_fails_the_run(tmp_path: Path) -> None:
     assert made.problems() == []
 
 
-async def test_an_action_that_takes_too_long_fails_the_run(
-    tmp_path: Path, virtual_time: None
-) -> None:
+async def test_an_action_that_takes_too_long_fails_the_run(tmp_path: Path) -> None:
     made = make_churn(tmp_path, FakeClient())
 
     async def slow(_group_id: int, _look: GroupView) -> str:
@@ -277,7 +273,7 @@ def make_scratch(tmp_path: Path, client: FakeClient) -> ScratchGroups:
 
 
 async def test_a_scratch_group_is_created_checked_and_removed_on_three_nodes(
-    tmp_path: Path, virtual_time: None
+    tmp_path: Path,
 ) -> None:
     client = FakeClient()
     client.answers = lambda _node_id, method, _path: (
@@ -301,9 +297,7 @@ async def test_a_scratch_group_is_created_checked_and_removed_on_three_nodes(
     assert "b'old'" in scratch.problems[0]
 
 
-async def test_an_unresponsive_node_aborts_the_scratch_cycle(
-    tmp_path: Path, virtual_time: None
-) -> None:
+async def test_an_unresponsive_node_aborts_the_scratch_cycle(tmp_path: Path) -> None:
     client = FakeClient()
     client.answers = lambda *_request: NoOutcomeError("gone")
     with pytest.raises(StuckError, match="gone"):
@@ -311,7 +305,7 @@ async def test_an_unresponsive_node_aborts_the_scratch_cycle(
     assert len(client.asked) > scratch_groups.STUCK_SECONDS
 
 
-async def test_the_operator_stops_on_request(tmp_path: Path, virtual_time: None) -> None:
+async def test_the_operator_stops_on_request(tmp_path: Path) -> None:
     client = FakeClient(seen=view(voters={1, 2, 3}))
     made = make_churn(tmp_path, client)
     made._scratch.clear()

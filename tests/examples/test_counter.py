@@ -43,7 +43,7 @@ def test_it_is_fifteen_lines() -> None:
     assert len(lines) <= 17
 
 
-async def test_three_nodes_count_together(virtual_time: None) -> None:
+async def test_three_nodes_count_together() -> None:
     async with three_nodes() as managers:
         counters = [counter.Counter() for _ in managers]
         for manager, each in zip(managers, counters, strict=True):

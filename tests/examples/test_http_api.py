@@ -53,6 +53,7 @@ async def connection(tmp_path: Path, nursery: trio.Nursery) -> AsyncIterator[Htt
         server.stop()
 
 
+@pytest.mark.real
 async def test_put_get_delete(connection: HttpConnection) -> None:
     put = await connection.request("PUT", "/groups/7/keys/gr%C3%BC%C3%9Fe%2F1", b"\x00\xff")
     assert (put.status, put.json()["version"], put.headers[b"raft-leader"]) == (200, 1, b"1")
@@ -64,11 +65,13 @@ async def test_put_get_delete(connection: HttpConnection) -> None:
     assert (await connection.request("GET", "/groups/7/keys/gr%C3%BC%C3%9Fe%2F1")).status == 404
 
 
+@pytest.mark.real
 async def test_an_empty_value_is_a_value(connection: HttpConnection) -> None:
     assert (await connection.request("PUT", "/groups/7/keys/k", b"")).status == 200
     assert (await connection.request("GET", "/groups/7/keys/k")).status == 200
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     "level, status", [("linearizable", 200), ("follower", 200), ("stale", 200), ("any", 400)]
 )
@@ -84,6 +87,7 @@ async def test_read_levels(connection: HttpConnection, level: str, status: int) 
     ] == before  # reads append no entries
 
 
+@pytest.mark.real
 async def test_the_group_report_lists_its_members(connection: HttpConnection) -> None:
     told = (await connection.request("GET", "/groups/7")).json()
     assert (told["voters"], told["learners"], told["outgoing"], told["configuration"]) == (
@@ -95,6 +99,7 @@ async def test_the_group_report_lists_its_members(connection: HttpConnection) ->
     assert (told["replica"], told["is_removed"], told["incarnation"]) == ("0@0", False, 1)
 
 
+@pytest.mark.real
 async def test_members_leader_and_snapshot(connection: HttpConnection) -> None:
     async def put(path: str, value: Any) -> tuple[int, Any]:
         answer = await connection.request("PUT", path, json.dumps(value).encode())
@@ -117,6 +122,7 @@ async def test_members_leader_and_snapshot(connection: HttpConnection) -> None:
     assert (taken.status, taken.json()) == (200, {"index": written.json()["index"]})
 
 
+@pytest.mark.real
 async def test_replicas_can_be_added_and_removed(connection: HttpConnection) -> None:
     async def ask(method: str, path: str, value: Any = None) -> tuple[int, str | None]:
         answer = await connection.request(
@@ -136,6 +142,7 @@ async def test_replicas_can_be_added_and_removed(connection: HttpConnection) -> 
     assert (await connection.request("GET", "/groups/7/keys")).json()["total"] == 0
 
 
+@pytest.mark.real
 async def test_status_and_local_copy(connection: HttpConnection) -> None:
     for number in range(3):
         await connection.request("PUT", f"/groups/7/keys/k{number}", b"v" if number else b"\xff")
@@ -162,6 +169,7 @@ async def test_status_and_local_copy(connection: HttpConnection) -> None:
     }
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     "method, path, status",
     [
@@ -199,6 +207,7 @@ async def test_bad_input_gets_an_error_response(
     assert set(answer.json()) >= {"error", "text"}
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     "path, body",
     [
@@ -225,6 +234,7 @@ async def test_a_bad_body_is_rejected_and_nothing_changes(
     assert (await connection.request("GET", "/groups/9")).status == 404
 
 
+@pytest.mark.real
 async def test_a_value_that_is_too_large_is_rejected(connection: HttpConnection) -> None:
     assert (
         await connection.request("PUT", "/groups/7/keys/k", bytes(1024 * 1024 + 1))

@@ -9,6 +9,8 @@ import trio
 from kv_node.http_server import HttpLimits, HttpServer, Request, Response, json_response
 from launcher.http_client import HttpConnection, NoResponseError, NotSentError
 
+pytestmark = pytest.mark.real
+
 LIMITS = HttpLimits(
     head_bytes_max=2048,
     body_bytes_max=1000,

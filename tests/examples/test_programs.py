@@ -132,6 +132,7 @@ def test_with_churn_there_are_five_nodes_and_three_replicas() -> None:
     assert (options.nodes, options.replicas) == (3, 3)
 
 
+@pytest.mark.real
 def test_free_ports_are_distinct_and_below_the_ephemeral_range() -> None:
     ports = free_ports(20)
     assert len(set(ports)) == 20
@@ -228,6 +229,7 @@ def node(tmp_path: Path, node_id: int, *more: str) -> Running:
     )
 
 
+@pytest.mark.real
 @processes
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_shuts_a_node_down_cleanly(tmp_path: Path, number: signal.Signals) -> None:
@@ -436,6 +438,7 @@ def test_ctrl_c_ends_the_load_early_and_still_reads_back(tmp_path: Path) -> None
     assert result["acknowledged"] > 0
 
 
+@pytest.mark.real
 @processes
 @pytest.mark.usefixtures("no_nodes_left")
 def test_sigterm_ends_everything_at_once(tmp_path: Path) -> None:

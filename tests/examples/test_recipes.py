@@ -19,6 +19,8 @@ from tests.dev_cluster import open_terminal
 from tests.test_pages import blocks, commands
 from trioraft.objects import LockUnreachableError
 
+pytestmark = pytest.mark.real
+
 PAGE = "recipes.md"
 MODULES = {block.code.split()[1]: block.code for block in blocks(PAGE, "python")}
 *SETUP, BEAT, GUNICORN = commands(PAGE)

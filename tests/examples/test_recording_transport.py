@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import AsyncExitStack
 from pathlib import Path
 
+import pytest
 import trio
 from recording_transport import RecordingTransport
 
@@ -20,6 +21,8 @@ from trioraft.transport import (
     TcpTransport,
     TcpTransportConfig,
 )
+
+pytestmark = pytest.mark.real
 
 CONFIG = TcpTransportConfig(
     frame_bytes_max=2 << 20,

@@ -45,9 +45,7 @@ async def test_a_node_without_a_leader_hint_does_not_clear_the_known_leader() ->
     assert chosen(routes).count(2) > 900
 
 
-async def test_a_node_without_the_group_is_not_asked_for_it_for_a_while(
-    virtual_time: None,
-) -> None:
+async def test_a_node_without_the_group_is_not_asked_for_it_for_a_while() -> None:
     routes = Routes([1, 2])
     routes.responded(routes._routes[1], 1, b"1")
     routes.absent(routes._routes[1], 1)
@@ -57,9 +55,7 @@ async def test_a_node_without_the_group_is_not_asked_for_it_for_a_while(
     assert set(chosen(routes)) == {1, 2}
 
 
-async def test_a_failed_node_gets_one_request_at_a_time_until_it_responds(
-    virtual_time: None,
-) -> None:
+async def test_a_failed_node_gets_one_request_at_a_time_until_it_responds() -> None:
     routes = Routes([1])
     route = routes.choose(1, RNG)
     assert route is not None
@@ -73,7 +69,7 @@ async def test_a_failed_node_gets_one_request_at_a_time_until_it_responds(
     assert routes.choose(1, RNG) is route
 
 
-async def test_requests_to_an_unresponsive_node_are_cancelled(virtual_time: None) -> None:
+async def test_requests_to_an_unresponsive_node_are_cancelled() -> None:
     routes = Routes([1, 2])
     silent, busy = routes._routes[1], routes._routes[2]
     async with trio.open_nursery() as nursery:

@@ -25,7 +25,7 @@ def test_the_program_finds_what_it_put(tmp_path: Path) -> None:
         assert (done.stdout, done.stderr, done.returncode) == ("b'BEE' True None\n", "", 0)
 
 
-async def test_keys_go_through_any_node(virtual_time: None) -> None:
+async def test_keys_go_through_any_node() -> None:
     async with three_nodes() as managers:
         stores = [await open_store(manager, {1, 2, 3}, shards=4) for manager in managers]
         for i in range(12):

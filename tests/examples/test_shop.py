@@ -8,7 +8,7 @@ import trio
 PROGRAM = Path(__file__).parents[2] / "examples" / "shop.py"
 
 
-async def test_the_program_pays_rejects_and_expires_an_order(virtual_time, capsys):
+async def test_the_program_pays_rejects_and_expires_an_order(capsys):
     with trio.fail_after(60):
         await runpy.run_path(str(PROGRAM))["main"]()
     assert capsys.readouterr().out.splitlines() == [

@@ -141,7 +141,7 @@ class Sum(StateMachine):
         return self.total
 
 
-async def test_a_node_runs_on_it(virtual_time: None, tmp_path: Path) -> None:
+async def test_a_node_runs_on_it(tmp_path: Path) -> None:
     """A single-node group keeps its state across a restart."""
     for expected in (5, 10):
         with trio.fail_after(20):

@@ -193,7 +193,7 @@ def test_a_database_class_that_sends_is_rejected():
                 self.context.send(2, Queue.put, 1)
 
 
-async def test_a_command_with_a_timer_stays_out_of_the_log_below_the_level(virtual_time):
+async def test_a_command_with_a_timer_stays_out_of_the_log_below_the_level():
     async with nodes(new=[1, 2], machine=Account) as cluster:
         account = machine(cluster, 1)
         assert await account.add(1) == 11

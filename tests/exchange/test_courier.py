@@ -172,7 +172,7 @@ def courier_tasks(nursery):
 # --- timers ---------------------------------------------------------------------------------------
 
 
-async def test_timers_fire_in_order_and_cost_nothing_while_they_wait(virtual_time):
+async def test_timers_fire_in_order_and_cost_nothing_while_they_wait():
     async with boxes(groups=1) as (cluster, box):
         nursery = parts_of(cluster.nodes[1].up).nursery
         assert not courier_tasks(nursery), "a group without an exchange has no courier"
@@ -190,7 +190,7 @@ async def test_timers_fire_in_order_and_cost_nothing_while_they_wait(virtual_tim
         await eventually(lambda: not courier_tasks(nursery), 1)
 
 
-async def test_a_timer_follows_a_jump_of_the_wall_clock(virtual_time):
+async def test_a_timer_follows_a_jump_of_the_wall_clock():
     async with boxes(groups=1) as (_, box):
         await box.later(3600, ["due"])
         await trio.sleep(1)
@@ -199,7 +199,7 @@ async def test_a_timer_follows_a_jump_of_the_wall_clock(virtual_time):
             await eventually(lambda: box.items == ["due"], 5)
 
 
-async def test_declined_timers_hold_up_no_others(virtual_time, monkeypatch):
+async def test_declined_timers_hold_up_no_others(monkeypatch):
     monkeypatch.setattr(_exchange, "MESSAGES_MAX", 2)
     async with boxes() as (cluster, a, b):
         node = cluster.nodes[1]
@@ -220,7 +220,7 @@ async def test_declined_timers_hold_up_no_others(virtual_time, monkeypatch):
 # --- messages -------------------------------------------------------------------------------------
 
 
-async def test_messages_arrive_once_and_in_order_with_few_confirmations(virtual_time):
+async def test_messages_arrive_once_and_in_order_with_few_confirmations():
     async with boxes() as (cluster, a, b):
         node = cluster.nodes[1]
         before = last_index(node, 1)
@@ -233,7 +233,7 @@ async def test_messages_arrive_once_and_in_order_with_few_confirmations(virtual_
         assert len(courier_tasks(parts_of(node.up).nursery)) == 4, "idle channels have no task"
 
 
-async def test_failovers_and_lost_responses_repeat_nothing(virtual_time, monkeypatch, seed):
+async def test_failovers_and_lost_responses_repeat_nothing(monkeypatch, seed):
     async with running_cluster(groups=2, machine=Box, config=SLOW_BEAT, seed=seed) as cluster:
         result = Replica.result
 
@@ -259,7 +259,7 @@ async def test_failovers_and_lost_responses_repeat_nothing(virtual_time, monkeyp
             assert (await a.all(), await b.all()) == ([0, 1], [*range(20)])
 
 
-async def test_two_groups_with_full_outboxes_drain_each_other(virtual_time, monkeypatch):
+async def test_two_groups_with_full_outboxes_drain_each_other(monkeypatch):
     monkeypatch.setattr(_exchange, "MESSAGES_MAX", 4)
     async with boxes() as (cluster, a, b):
         for id in 1, 2:
@@ -272,7 +272,7 @@ async def test_two_groups_with_full_outboxes_drain_each_other(virtual_time, monk
         await eventually(lambda: a.items == b.items == [*range(12)])
 
 
-async def test_no_message_stops_its_target(virtual_time, caplog):
+async def test_no_message_stops_its_target(caplog):
     async with boxes(groups=1) as (cluster, a):
         b, config = Box(), GroupConfig(entry_bytes_max=4096)
         group = await cluster.nodes[1].up.add_group(2, b, members={1}, config=config)
@@ -288,7 +288,7 @@ async def test_no_message_stops_its_target(virtual_time, caplog):
         assert caplog.text.count("the message missing() to group 2 has failed") == 1
 
 
-async def test_a_message_runs_the_version_that_its_target_has_in_use(virtual_time):
+async def test_a_message_runs_the_version_that_its_target_has_in_use():
     async with boxes(machine=NewBox) as (_, a, b):
         await a.post_notes(2)
         await eventually(lambda: a.errors == [("marked", "VersionError")], 1)
@@ -297,7 +297,7 @@ async def test_a_message_runs_the_version_that_its_target_has_in_use(virtual_tim
         await eventually(lambda: b.items == ["plain", "plain!", "marked?"], 1)
 
 
-async def test_a_hanging_target_holds_up_no_other(virtual_time, monkeypatch):
+async def test_a_hanging_target_holds_up_no_other(monkeypatch):
     monkeypatch.setattr(_routes, "_CALLS_MAX", 2)
     monkeypatch.setattr(_routes, "_SHARE_MAX", 1)
     check = _receiving._check_target
@@ -317,7 +317,7 @@ async def test_a_hanging_target_holds_up_no_other(virtual_time, monkeypatch):
         assert "did not respond" in stuck(cluster.nodes[1])["u#3"].error
 
 
-async def test_a_target_that_can_never_accept_fails_its_messages(virtual_time):
+async def test_a_target_that_can_never_accept_fails_its_messages():
     async with boxes(groups=1) as (cluster, a):
         manager = cluster.nodes[1].up
         await manager.add_group(2, Journal(), members={1})
@@ -333,7 +333,7 @@ async def test_a_target_that_can_never_accept_fails_its_messages(virtual_time):
         await eventually(lambda: late.items == ["late"], 5)
 
 
-async def test_an_absent_group_is_not_assumed_while_a_node_is_down(virtual_time):
+async def test_an_absent_group_is_not_assumed_while_a_node_is_down():
     async with boxes(nodes=2, groups=1, members={1}) as (cluster, a):
         await cluster.crash(2)
         await a.post(9, [0])
@@ -343,7 +343,7 @@ async def test_an_absent_group_is_not_assumed_while_a_node_is_down(virtual_time)
         await eventually(lambda: a.errors == [(0, "GroupNotFoundError")], 60)
 
 
-async def test_a_target_at_a_lower_feature_level_is_waited_for(virtual_time):
+async def test_a_target_at_a_lower_feature_level_is_waited_for():
     async with boxes() as (cluster, a, b):
         with patch.object(calls_of(b).state, "level", 3):
             await a.post(2, [0])
@@ -353,7 +353,7 @@ async def test_a_target_at_a_lower_feature_level_is_waited_for(virtual_time):
         await eventually(lambda: b.items == [0], 1)
 
 
-async def test_messages_follow_a_name(virtual_time):
+async def test_messages_follow_a_name():
     def placement(_node_id):
         return PlacementConfig(objects=[Box], directory=[1])
 
@@ -388,7 +388,7 @@ async def test_messages_follow_a_name(virtual_time):
         }
 
 
-async def test_a_channel_with_mismatched_ends_stops_until_it_is_closed(virtual_time, caplog):
+async def test_a_channel_with_mismatched_ends_stops_until_it_is_closed(caplog):
     async with boxes() as (cluster, a, _):
         node = cluster.nodes[1]
         await a.post(2, [0])
@@ -406,7 +406,7 @@ async def test_a_channel_with_mismatched_ends_stops_until_it_is_closed(virtual_t
         await eventually(lambda: b.items == [1, 2] and not stuck(node), 1)
 
 
-async def test_a_held_group_postpones_its_confirmations(virtual_time):
+async def test_a_held_group_postpones_its_confirmations():
     async with boxes() as (cluster, a, b):
         await replica_of(cluster.nodes[1], 1).propose("hold", id=1, seconds=2)
         await a.post(2, [0])
@@ -415,7 +415,7 @@ async def test_a_held_group_postpones_its_confirmations(virtual_time):
         await eventually(lambda: is_drained(a), 1)
 
 
-async def test_only_nodes_deliver_and_only_valid_messages(virtual_time):
+async def test_only_nodes_deliver_and_only_valid_messages():
     async with boxes(nodes=2, groups=1) as (cluster, _):
         service, place = cluster.nodes[1].up.service, [7, "birth", "l#1", [0, 0]]
         arguments = [1, 1, place, [[1, 1, encode_value(["decide", 5, True])]]]
@@ -434,7 +434,7 @@ async def test_only_nodes_deliver_and_only_valid_messages(virtual_time):
         assert answer == {"position": [1, 1]}
 
 
-async def test_a_bug_in_a_courier_stops_nothing(virtual_time, caplog):
+async def test_a_bug_in_a_courier_stops_nothing(caplog):
     async with boxes() as (_, a, b):
         with (
             patch.object(_sending, "_read", side_effect=KeyError("bug")),
@@ -447,7 +447,7 @@ async def test_a_bug_in_a_courier_stops_nothing(virtual_time, caplog):
         assert caplog.text.count("unexpected error") == 1
 
 
-async def test_blocking_objects_and_a_database(virtual_time: None, tmp_path):
+async def test_blocking_objects_and_a_database(tmp_path):
     storage = WalStorage(StorageConfig(base_dir=tmp_path))
     transport = MemoryTransport(MemoryNetwork())
     async with open_manager(node_id=1, cluster_id="c", storage=storage, transport=transport) as m:
@@ -465,7 +465,7 @@ async def test_blocking_objects_and_a_database(virtual_time: None, tmp_path):
 # --- transactions ---------------------------------------------------------------------------------
 
 
-async def test_a_transaction_takes_a_few_round_trips(virtual_time):
+async def test_a_transaction_takes_a_few_round_trips():
     async with boxes(nodes=3) as (cluster, a, b):
         manager = cluster.nodes[1].up
         for id in 1, 2:
@@ -482,7 +482,7 @@ async def test_a_transaction_takes_a_few_round_trips(virtual_time):
         assert trio.current_time() - begun < 6 * commands
 
 
-async def test_a_coordinator_aborts_when_a_participant_does_not_vote(virtual_time):
+async def test_a_coordinator_aborts_when_a_participant_does_not_vote():
     async with boxes() as (cluster, a, b):
         node = cluster.nodes[1]
         await replica_of(node, 2).propose("hold", id=1, seconds=12)
@@ -494,7 +494,7 @@ async def test_a_coordinator_aborts_when_a_participant_does_not_vote(virtual_tim
         assert (await a.all(), await b.all()) == ([], [])
 
 
-async def test_a_step_that_a_participant_cannot_run_aborts(virtual_time):
+async def test_a_step_that_a_participant_cannot_run_aborts():
     async with boxes() as (cluster, a, b):
         plan = [[1, [encode_value(["put", 1, {"item": 0}])]]]
         for call in ["missing", 1, {}], ["put", 2, {"item": 0}], ["all", 0, {"x": 1}], ["", 2, {}]:
@@ -505,7 +505,7 @@ async def test_a_step_that_a_participant_cannot_run_aborts(virtual_time):
                 assert (await a.all(), await b.all()) == ([], [])
 
 
-async def test_a_locked_participant_reports_a_deleted_coordinator(virtual_time, caplog):
+async def test_a_locked_participant_reports_a_deleted_coordinator(caplog):
     async with boxes() as (cluster, a, b):
         node = cluster.nodes[1]
         await replica_of(node, 1).propose("hold", id=1, seconds=60)

@@ -263,7 +263,7 @@ def test_a_quota_or_an_overridden_put_does_not_make_a_message_wait():
 # --- nodes ----------------------------------------------------------------------------------------
 
 
-async def test_messages_wait_in_order_for_a_queue_without_filling_its_log(virtual_time):
+async def test_messages_wait_in_order_for_a_queue_without_filling_its_log():
     async with boxes(groups=1, machine=Shop) as (cluster, shop):
         node, queue = cluster.nodes[1], Small()
         await node.up.add_group(2, queue, members={1})
@@ -285,7 +285,7 @@ async def test_messages_wait_in_order_for_a_queue_without_filling_its_log(virtua
 
 
 @pytest.mark.parametrize("is_old", [False, True])
-async def test_nodes_bring_failed_messages_back(virtual_time, monkeypatch, is_old):
+async def test_nodes_bring_failed_messages_back(monkeypatch, is_old):
     if is_old:
         monkeypatch.delitem(METHODS, "deliver-returnable")
     async with boxes(machine=Shop) as (cluster, a, b):
@@ -298,7 +298,7 @@ async def test_nodes_bring_failed_messages_back(virtual_time, monkeypatch, is_ol
         await eventually(lambda: b.done == [("a", None)])
 
 
-async def test_a_message_that_is_too_large_for_its_target_is_kept(virtual_time):
+async def test_a_message_that_is_too_large_for_its_target_is_kept():
     async with boxes(groups=1, machine=Shop) as (cluster, a):
         b, config = Shop(), GroupConfig(entry_bytes_max=4096)
         await cluster.nodes[1].up.add_group(2, b, members={1}, config=config)
@@ -313,9 +313,7 @@ async def test_a_message_that_is_too_large_for_its_target_is_kept(virtual_time):
         )
 
 
-async def test_a_dead_letter_that_is_too_large_for_its_sender_waits_for_a_higher_limit(
-    virtual_time,
-):
+async def test_a_dead_letter_that_is_too_large_for_its_sender_waits_for_a_higher_limit():
     class Wordy(Shop):
         @command
         def post_long(self, target):
@@ -328,14 +326,14 @@ async def test_a_dead_letter_that_is_too_large_for_its_sender_waits_for_a_higher
         await source.post_long(1)
         await trio.sleep(5)
         assert "entry_bytes_max of group 2" in stuck(node)["l#2"].error
-        await cluster.stop(1)
+        await cluster.stop(1, crash=True)
         await cluster.start(1)  # with the default limit
         source = node.up.open(2, Wordy)
         await trio.sleep(30)
         assert [each.target for each in letters(source).values()] == [1]
 
 
-async def test_a_timer_that_is_set_in_a_transaction_becomes_a_dead_letter_once(virtual_time):
+async def test_a_timer_that_is_set_in_a_transaction_becomes_a_dead_letter_once():
     async with boxes(machine=Shop) as (cluster, a, b):
         await cluster.nodes[1].up.atomically(step(a.later, 0, ["a"]), step(b.later, -5, ["b"]))
         await trio.sleep(5)

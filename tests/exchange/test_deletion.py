@@ -49,17 +49,17 @@ async def survives_deletion_of_the_coordinator(is_member):
 
 
 @pytest.mark.parametrize("is_member", [False, *slow(True)])
-async def test_deleting_a_coordinator_under_load_leaves_no_lock(virtual_time, is_member):
+async def test_deleting_a_coordinator_under_load_leaves_no_lock(is_member):
     assert await survives_deletion_of_the_coordinator(is_member)
 
 
-async def test_without_the_wait_a_lock_remains(virtual_time, monkeypatch):
+async def test_without_the_wait_a_lock_remains(monkeypatch):
     monkeypatch.setattr(_draining, "DRAIN_TIMEOUT", 0)
     assert not await survives_deletion_of_the_coordinator(True)
 
 
 @pytest.mark.parametrize("outage", [5, *slow(60)])
-async def test_deletion_waits_briefly_for_messages(virtual_time, outage):
+async def test_deletion_waits_briefly_for_messages(outage):
     async with placed() as cluster:
         target = await cluster.nodes[1].up.create_group("target", Alarm, replicas=1)
         (away,) = target.nodes
@@ -82,7 +82,7 @@ async def test_deletion_waits_briefly_for_messages(virtual_time, outage):
         assert [group.name for group in await manager.list_groups()] == ["target"]
 
 
-async def test_deletion_through_a_replica_that_lacks_the_first_message(virtual_time):
+async def test_deletion_through_a_replica_that_lacks_the_first_message():
     async with placed(nodes=4) as cluster:
         manager = cluster.nodes[1].up
         await eventually(lambda: all(DIRECTORY in node.up.groups for node in cluster.running()))
@@ -109,7 +109,7 @@ async def test_deletion_through_a_replica_that_lacks_the_first_message(virtual_t
         assert cluster.nodes[away].group(target.id).machine.rung == 1
 
 
-async def test_a_plain_group_is_deleted_without_being_opened(virtual_time):
+async def test_a_plain_group_is_deleted_without_being_opened():
     async with placed() as cluster:
         plain = await cluster.nodes[1].up.create_group("plain", Counter)
         sample = await cluster.nodes[1].up.create_group("sample", Counter)
@@ -124,7 +124,7 @@ async def test_a_plain_group_is_deleted_without_being_opened(virtual_time):
             assert parts_of(node.up).hosting.opened.keys() == {DIRECTORY, sample.id}
 
 
-async def test_deletion_reports_the_work_that_it_discards(virtual_time, caplog):
+async def test_deletion_reports_the_work_that_it_discards(caplog):
     async with placed() as cluster:
         target = await cluster.nodes[1].up.create_group("target", Alarm, replicas=1)
         (away,) = target.nodes

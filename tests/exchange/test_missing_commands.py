@@ -90,7 +90,7 @@ def missing(node):
     return [each["text"] for each in problems if each["kind"] == "missing-command"]
 
 
-async def test_the_first_node_of_a_rolling_deploy_warns(virtual_time):
+async def test_the_first_node_of_a_rolling_deploy_warns():
     kind = Before
     async with running_cluster(machine=lambda: kind(), config=SLOW_BEAT) as cluster:  # noqa: PLW0108
         leader = await cluster.leader()
@@ -100,7 +100,7 @@ async def test_the_first_node_of_a_rolling_deploy_warns(virtual_time):
             await shop.later(name, 1000)
         await trio.sleep(2)
         await follower.group().snapshot()
-        await cluster.stop(follower.node_id)
+        await cluster.stop(follower.node_id, crash=True)
         kind = Base
         await cluster.start(follower.node_id)
         await eventually(lambda: missing(follower))
@@ -112,7 +112,7 @@ async def test_the_first_node_of_a_rolling_deploy_warns(virtual_time):
         await eventually(lambda: not missing(follower))
 
 
-async def test_messages_are_checked_against_the_class_of_a_group_on_other_nodes(virtual_time):
+async def test_messages_are_checked_against_the_class_of_a_group_on_other_nodes():
     def placement(node_id):
         return PlacementConfig(objects=[Before, Base], directory=[1, 2, 3])
 

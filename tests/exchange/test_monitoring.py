@@ -95,7 +95,7 @@ def metrics_of(manager):
     return {name: float(value) for name, _, value in pairs}
 
 
-async def test_a_group_without_an_exchange_has_nothing_pending(virtual_time):
+async def test_a_group_without_an_exchange_has_nothing_pending():
     async with open_shops() as (manager, _):
         await trio.sleep(2)
         assert manager.get_group(SHOP).status().pending is None
@@ -108,7 +108,7 @@ async def test_a_group_without_an_exchange_has_nothing_pending(virtual_time):
             await _doubts.settle(parts_of(manager), SHOP, "1", True)
 
 
-async def test_timers_and_failures_are_shown_without_the_text_of_the_application(virtual_time):
+async def test_timers_and_failures_are_shown_without_the_text_of_the_application():
     async with open_shops() as (manager, shop):
         for delay in (1, 900, 901):
             await shop.fail_later(delay)
@@ -133,7 +133,7 @@ async def test_timers_and_failures_are_shown_without_the_text_of_the_application
         assert (metrics["timers_pending"], metrics["unhandled_failures"]) == (2, 1)
 
 
-async def test_a_delivery_becomes_a_problem_when_it_is_stuck(virtual_time):
+async def test_a_delivery_becomes_a_problem_when_it_is_stuck():
     async with open_shops() as (manager, shop):
         await shop.send(LOST)
         await trio.sleep(10)
@@ -151,7 +151,7 @@ async def test_a_delivery_becomes_a_problem_when_it_is_stuck(virtual_time):
         assert metrics["undelivered_age_seconds"] == channel["age"]
 
 
-async def test_one_long_lock_is_a_problem_and_many_brief_ones_are_not(virtual_time):
+async def test_one_long_lock_is_a_problem_and_many_brief_ones_are_not():
     async with open_shops() as (manager, shop):
         group = manager.get_group(SHOP)
         for key in range(1, 4):
@@ -172,7 +172,7 @@ async def test_one_long_lock_is_a_problem_and_many_brief_ones_are_not(virtual_ti
         assert (group.explain(), shop.count) == (None, 2)
 
 
-async def test_a_full_backlog_and_the_timer_behind_it_are_problems(virtual_time, monkeypatch):
+async def test_a_full_backlog_and_the_timer_behind_it_are_problems(monkeypatch):
     monkeypatch.setattr(_exchange, "MESSAGES_MAX", 3)
     monkeypatch.setattr(_exchange, "LINE_MAX", 1)
     async with open_shops() as (manager, shop):
@@ -190,7 +190,7 @@ async def test_a_full_backlog_and_the_timer_behind_it_are_problems(virtual_time,
         assert round(metrics_of(manager)["timer_overdue_seconds"]) == 26
 
 
-async def test_lists_of_channels_are_bounded(virtual_time, monkeypatch):
+async def test_lists_of_channels_are_bounded(monkeypatch):
     monkeypatch.setattr(_summary, "CHANNELS_MAX", 2)
     monkeypatch.setattr(_doubts, "_ENDS_MAX", 2)
     async with open_shops() as (manager, shop):
@@ -210,6 +210,7 @@ async def test_lists_of_channels_are_bounded(virtual_time, monkeypatch):
         assert ends == [(SHOP, "l#1"), *((SHOP, key) for key in sent), (PEER, "u#2")]
 
 
+@pytest.mark.real
 async def test_a_blocking_object_is_read_only_between_commands():
     RELEASE.clear()
     async with open_shops(SlowShop) as (manager, shop), trio.open_nursery() as nursery:
@@ -251,9 +252,7 @@ async def test_the_page_shows_what_a_group_waits_for_as_text():
             assert not browser.complaints
 
 
-async def test_dead_letters_are_a_warning_until_they_are_resolved(
-    virtual_time, monkeypatch, caplog
-):
+async def test_dead_letters_are_a_warning_until_they_are_resolved(monkeypatch, caplog):
     monkeypatch.setattr(_letters, "LETTERS_MAX", 2)
     async with open_shops() as (manager, shop):
         for _ in range(3):
@@ -283,7 +282,7 @@ class StrictShop(Shop, strict=True):
 
 
 @pytest.mark.parametrize("kind", [Shop, StrictShop])
-async def test_a_full_backlog_names_the_dead_letters_that_fill_it(virtual_time, monkeypatch, kind):
+async def test_a_full_backlog_names_the_dead_letters_that_fill_it(monkeypatch, kind):
     monkeypatch.setattr(_exchange, "TIMERS_MAX", 3)
     async with open_shops(kind) as (manager, shop):
         for delay in (0, 0, *[900] * (1 if kind is StrictShop else 3)):
@@ -294,7 +293,7 @@ async def test_a_full_backlog_names_the_dead_letters_that_fill_it(virtual_time, 
         assert ("trioraft dead-letters 1" in problem["text"]) == (kind is StrictShop)
 
 
-async def test_an_unavailable_participant_is_shown(virtual_time):
+async def test_an_unavailable_participant_is_shown():
     async with open_shops() as (manager, shop):
         plan = [[id, [CallCodec().encode(Call("add", 1, {}))]] for id in (SHOP, LOST)]
         begin = Call("trioraft/begin", 1, {"key": 1, "plan": plan, "is_atomic": True})
@@ -308,7 +307,7 @@ async def test_an_unavailable_participant_is_shown(virtual_time):
         assert metrics_of(manager)["participants_unavailable"] == 1
 
 
-async def test_the_report_of_an_older_node_is_formatted(virtual_time):
+async def test_the_report_of_an_older_node_is_formatted():
     async with open_shops() as (manager, shop):
         await shop.fail_later(0)
         await trio.sleep(2)
@@ -320,7 +319,7 @@ async def test_the_report_of_an_older_node_is_formatted(virtual_time):
         assert next(pending_lines(pending)).startswith("1 unhandled failure")
 
 
-async def test_a_report_does_not_quote_an_argument_that_was_rejected(virtual_time):
+async def test_a_report_does_not_quote_an_argument_that_was_rejected():
     class Typed(Shop, strict=True):
         @command
         def fail_later(self, delay: uuid.UUID) -> None:

@@ -18,6 +18,8 @@ from trioraft.objects import Counter
 from trioraft.replicated import calls_of
 from trioraft.storage import MultiRaftStorage, Renewal, SimulatedDisk, _idle_file, at_work
 
+pytestmark = pytest.mark.usefixtures("crashes")
+
 
 class Alarm(Replicated):
     def __init__(self):
@@ -88,17 +90,17 @@ async def rings_after_a_power_cut(was_idle=False):
 
 
 @pytest.mark.parametrize("was_idle", [False, True])
-async def test_all_nodes_restart_and_nobody_opens_the_group(virtual_time, was_idle):
+async def test_all_nodes_restart_and_nobody_opens_the_group(was_idle):
     assert await rings_after_a_power_cut(was_idle) == [1, 1]
 
 
-async def test_the_timer_is_lost_if_no_group_is_resumed(virtual_time, monkeypatch):
+async def test_the_timer_is_lost_if_no_group_is_resumed(monkeypatch):
     monkeypatch.setattr(Resumption, "may_have_work", lambda *_: False)
     assert await rings_after_a_power_cut() == [None, None]
 
 
 @pytest.mark.parametrize("is_applied", [False, True])
-async def test_a_follower_that_stays_quiet_with_a_timer_is_not_idle(virtual_time, is_applied):
+async def test_a_follower_that_stays_quiet_with_a_timer_is_not_idle(is_applied):
     async with running_cluster(machine=Alarm, lazy=True) as cluster:
         lose_markers(cluster)
         leader = await cluster.leader()
@@ -110,12 +112,12 @@ async def test_a_follower_that_stays_quiet_with_a_timer_is_not_idle(virtual_time
         await cluster.crash(leader.node_id)
         await become_idle()
         assert (calls_of(follower.machines[1]).state.exchange is not None) == is_applied
-        await cluster.quit(follower.node_id)
+        await cluster.quit(follower.node_id, crash=True)
         await cluster.start(follower.node_id, other.node_id)
         await eventually(lambda: rung(cluster, 1) == [1, 1], 30)
 
 
-async def test_a_timer_that_arrived_in_a_snapshot_continues(virtual_time):
+async def test_a_timer_that_arrived_in_a_snapshot_continues():
     config = GroupConfig(snapshot_entries=5, keep_entries=0)
     async with running_cluster(machine=Alarm, lazy=True, group_config=config) as cluster:
         lose_markers(cluster)
@@ -141,7 +143,7 @@ async def test_a_timer_that_arrived_in_a_snapshot_continues(virtual_time):
 
 
 @pytest.mark.parametrize("returning", [(1, 2), (1, 3), (2, 3)])
-async def test_a_first_transaction_finishes_with_any_majority(virtual_time, returning):
+async def test_a_first_transaction_finishes_with_any_majority(returning):
     async with running_cluster(groups=3, machine=Counter, lazy=True) as cluster:
         lose_markers(cluster)
         manager = cluster.nodes[1].up
@@ -159,7 +161,7 @@ async def test_a_first_transaction_finishes_with_any_majority(virtual_time, retu
 
 @pytest.mark.parametrize("end", ["power cut", "clean stop"])
 @pytest.mark.parametrize("kind", [Counter, Alarm, Journal])
-async def test_idle_groups_stay_closed(virtual_time, kind, end):
+async def test_idle_groups_stay_closed(kind, end):
     async with running_cluster(groups=5, machine=kind, lazy=True) as cluster:
         for group_id in cluster.group_ids:
             leader = await cluster.leader(group_id)
@@ -172,13 +174,13 @@ async def test_idle_groups_stay_closed(virtual_time, kind, end):
         else:
             await trio.sleep(0.3)  # the followers learn of the commit
             for node_id in cluster.node_ids:
-                await cluster.quit(node_id)
+                await cluster.quit(node_id, crash=True)
             await cluster.start()
         await trio.sleep(5)
         assert [node.machines for node in cluster.running()] == [{}] * 3
 
 
-async def test_a_group_that_was_opened_needlessly_stays_closed_afterwards(virtual_time):
+async def test_a_group_that_was_opened_needlessly_stays_closed_afterwards():
     async with running_cluster(machine=Counter, lazy=True) as cluster:
         await (await cluster.leader()).machines[1].add(1)
         await restart_all(cluster)
@@ -189,7 +191,7 @@ async def test_a_group_that_was_opened_needlessly_stays_closed_afterwards(virtua
         assert open_groups(cluster) == [set()] * 3
 
 
-async def test_a_busy_group_causes_no_write_of_idle_log_ends(virtual_time):
+async def test_a_busy_group_causes_no_write_of_idle_log_ends():
     async with running_cluster(machine=Counter) as cluster:
         leader = await cluster.leader()
         await become_idle()
@@ -207,7 +209,7 @@ async def test_a_busy_group_causes_no_write_of_idle_log_ends(virtual_time):
         assert f"{BASE}/idle.v1" in paths
 
 
-async def test_named_groups_continue_after_a_move_and_plain_ones_stay_closed(virtual_time):
+async def test_named_groups_continue_after_a_move_and_plain_ones_stay_closed():
     placement = PlacementConfig(objects=[Alarm, Counter], directory=[1, 2, 3])
     async with running_cluster(groups=0, lazy=True, placement=lambda _: placement) as cluster:
         manager = cluster.nodes[1].up
@@ -229,7 +231,7 @@ async def test_named_groups_continue_after_a_move_and_plain_ones_stay_closed(vir
         assert [{*node.up.groups} for node in cluster.running()] == [opened] * 2
 
 
-async def test_a_transaction_of_unchanged_classes_finishes(virtual_time):
+async def test_a_transaction_of_unchanged_classes_finishes():
     async with running_cluster(groups=3, machine=Counter, lazy=True) as cluster:
         manager = cluster.nodes[1].up
         a, b = manager.open(1, Counter), manager.open(2, Counter)
@@ -288,7 +290,7 @@ async def check_resumed(manager):
 
 
 @pytest.mark.parametrize("kind", [trioraft.WalStorage, trioraft.FileStorage])
-async def test_a_marker_lasts_as_long_as_its_group(virtual_time, kind):
+async def test_a_marker_lasts_as_long_as_its_group(kind):
     disk = SimulatedDisk(random.Random(0))
     async with node(storage_on(disk, kind)) as manager:
         await fill(manager)
@@ -299,7 +301,7 @@ async def test_a_marker_lasts_as_long_as_its_group(virtual_time, kind):
     assert await disk.mount().list_directory("/1/resume.v1") == []
 
 
-async def test_add_group_goes_first(virtual_time):
+async def test_add_group_goes_first():
     disk, mine = SimulatedDisk(random.Random(0)), Alarm()
     async with node(storage_on(disk)) as manager:
         await fill(manager)
@@ -309,7 +311,7 @@ async def test_add_group_goes_first(virtual_time):
         await eventually(lambda: mine.rung == 1)
 
 
-async def test_a_program_that_keeps_adding_groups_goes_first(virtual_time):
+async def test_a_program_that_keeps_adding_groups_goes_first():
     disk = SimulatedDisk(random.Random(0))
     async with node(storage_on(disk)) as manager:
         for group_id in range(1, 7):
@@ -322,9 +324,7 @@ async def test_a_program_that_keeps_adding_groups_goes_first(virtual_time):
         await eventually(lambda: 6 in manager.groups)
 
 
-async def test_a_group_that_cannot_have_timers_or_cannot_be_created_stays_closed(
-    virtual_time, caplog
-):
+async def test_a_group_that_cannot_have_timers_or_cannot_be_created_stays_closed(caplog):
     disk, made = SimulatedDisk(random.Random(0)), []
 
     def make(group_id):
@@ -345,7 +345,7 @@ async def test_a_group_that_cannot_have_timers_or_cannot_be_created_stays_closed
 
 
 @pytest.mark.parametrize(("damage", "opened"), [("first", {101}), ("torn", {102}), ("none", set())])
-async def test_a_corrupt_idle_log_end_only_opens_its_group(virtual_time, damage, opened):
+async def test_a_corrupt_idle_log_end_only_opens_its_group(damage, opened):
     disk = SimulatedDisk(random.Random(0))
     async with node(storage_on(disk)) as manager:
         for group_id in (101, 102):
@@ -361,7 +361,7 @@ async def test_a_corrupt_idle_log_end_only_opens_its_group(virtual_time, damage,
             assert {*manager.groups} == expected
 
 
-async def test_the_file_of_idle_log_ends_stays_small(virtual_time, monkeypatch):
+async def test_the_file_of_idle_log_ends_stays_small(monkeypatch):
     monkeypatch.setattr(_idle_file, "SPARE_RECORDS", 2)
     disk = SimulatedDisk(random.Random(0))
     async with node(storage_on(disk)) as manager:
@@ -379,7 +379,7 @@ async def test_the_file_of_idle_log_ends_stays_small(virtual_time, monkeypatch):
         assert ([*manager.groups], [key.group_id for key in storage.idle_log_ends]) == ([], [101])
 
 
-async def test_idle_log_ends_that_cannot_be_written_are_reported_and_retried(virtual_time, caplog):
+async def test_idle_log_ends_that_cannot_be_written_are_reported_and_retried(caplog):
     disk = SimulatedDisk(random.Random(0))
 
     async def fail(call):
@@ -398,7 +398,7 @@ async def test_idle_log_ends_that_cannot_be_written_are_reported_and_retried(vir
         assert not manager.groups
 
 
-async def test_a_marker_that_cannot_be_written_is_reported_and_retried(virtual_time, caplog):
+async def test_a_marker_that_cannot_be_written_is_reported_and_retried(caplog):
     disk = SimulatedDisk(random.Random(0))
 
     async def fail(call):
@@ -428,7 +428,7 @@ class EarlierStorage(MarkerStorage):
 
 
 @pytest.mark.parametrize("kind", [MarkerStorage, EarlierStorage])
-async def test_a_storage_without_idle_log_ends_resumes_all_objects(virtual_time, caplog, kind):
+async def test_a_storage_without_idle_log_ends_resumes_all_objects(caplog, kind):
     disk = SimulatedDisk(random.Random(0))
     placement = PlacementConfig(objects=[Alarm], directory=[1])
     async with node(storage_on(disk, kind), placement=placement) as manager:
@@ -442,7 +442,7 @@ async def test_a_storage_without_idle_log_ends_resumes_all_objects(virtual_time,
     assert f"{kind.__name__} has no idle_log_ends" in caplog.text
 
 
-async def test_a_restored_group_is_resumed(virtual_time, tmp_path):
+async def test_a_restored_group_is_resumed(tmp_path):
     network, disk = trioraft.MemoryNetwork(), SimulatedDisk(random.Random(0))
     async with node(trioraft.MemoryStorage(), network=network) as manager:
         await fill(manager)
@@ -454,7 +454,7 @@ async def test_a_restored_group_is_resumed(virtual_time, tmp_path):
         await check_resumed(manager)
 
 
-async def test_a_group_that_is_recovered_from_another_directory_is_resumed(virtual_time):
+async def test_a_group_that_is_recovered_from_another_directory_is_resumed():
     old, new = (SimulatedDisk(random.Random(seed)) for seed in (0, 1))
     async with node(storage_on(old)) as manager:
         await fill(manager)

@@ -42,7 +42,7 @@ def accept_any_number(exchange, at, source, birth, key, previous, **rest):
 # --- timers and messages --------------------------------------------------------------------------
 
 
-async def test_the_leader_dies_before_its_timer_is_due(virtual_time, plant, has_bug):
+async def test_the_leader_dies_before_its_timer_is_due(plant, has_bug):
     async with running_cluster(machine=Account) as cluster:
         leader, set_timer = await cluster.leader(), Exchange.set_timer
 
@@ -118,7 +118,7 @@ class Asking(Account):
         self.context.send(2, Other.missing).on_error(Account.note, 0)
 
 
-async def test_the_target_lacks_the_command(virtual_time, plant, has_bug):
+async def test_the_target_lacks_the_command(plant, has_bug):
     async def resolve_blindly(*_):
         return encode(Call("missing", 1, {}))
 
@@ -186,7 +186,7 @@ def test_a_prepare_arrives_after_its_abort_is_forgotten(groups, plant, has_bug, 
         assert two.lock is None
 
 
-async def test_two_callers_name_the_groups_in_opposite_order(virtual_time, plant, has_bug):
+async def test_two_callers_name_the_groups_in_opposite_order(plant, has_bug):
     plant(_atomic, "sorted", list, raising=False)
     plant(_checking, "pairwise", lambda _: ())
     results = []

@@ -94,7 +94,7 @@ async def lock_for_a_lost_coordinator(node, group_id):
 
 
 @pytest.mark.parametrize("has_accepted", [False, True])
-async def test_a_line_of_transactions_waits_for_one_timeout(virtual_time, has_accepted):
+async def test_a_line_of_transactions_waits_for_one_timeout(has_accepted):
     async with running_cluster(nodes=2, groups=0, machine=Account, config=SLOW_BEAT) as cluster:
         a, node = Account(), cluster.nodes[1].up
         await node.add_group(1, a, members={1})
@@ -128,7 +128,7 @@ async def test_a_line_of_transactions_waits_for_one_timeout(virtual_time, has_ac
             assert await node.atomically(*steps) == (13, 12)
 
 
-async def test_a_participant_that_waits_for_another_lock_is_not_unavailable(virtual_time):
+async def test_a_participant_that_waits_for_another_lock_is_not_unavailable():
     async with running_cluster(nodes=1, groups=2, machine=Account, config=SLOW_BEAT) as cluster:
         node = cluster.nodes[1]
         a, b = node.up.open(1, Account), node.up.open(2, Account)

@@ -224,6 +224,7 @@ class TestCommands:
         await bench.turn()
         assert bench.applier.applied_index == 3
 
+    @pytest.mark.real
     async def test_a_slow_commands_result_is_delivered_before_the_batch_ends(self) -> None:
         with Gate() as gate:
             bench, first, last = Bench(Sleepy(gate)), Caller(), Caller()
@@ -244,6 +245,7 @@ class TestCommands:
                     gate.open()
             assert last.result == "x"
 
+    @pytest.mark.real
     async def test_a_query_need_not_wait_for_a_slow_batch(self) -> None:
         with Gate() as gate:
             bench, caller = Bench(Sleepy(gate)), Caller()
@@ -265,6 +267,7 @@ class TestCommands:
             )
             assert [index for index, _ in bench.machine.seen] == list(range(1, 10))
 
+    @pytest.mark.real
     async def test_a_slow_inline_state_machine_yields_between_commands(self) -> None:
         bench = Bench(Dozing())
         bench.applier.add([entry(1, "sleep"), entry(2)])
@@ -273,6 +276,7 @@ class TestCommands:
         await bench.turn()
         assert bench.applier.applied_index == 2
 
+    @pytest.mark.real
     async def test_one_slow_command_does_not_mark_the_state_machine_as_slow(self) -> None:
         bench = Bench(Dozing())
         for index, command in enumerate(["x", "sleep", "x"], 1):
@@ -406,6 +410,7 @@ class TestRestoring:
         bench.applier.begin(12, None)
         assert bench.applier.applied_index == 12
 
+    @pytest.mark.real
     async def test_a_batch_that_runs_is_finished_first(self) -> None:
         with Gate() as gate:
             bench = Bench(Slow(gate))
@@ -461,6 +466,7 @@ class TestRestoring:
             await bench.turn()
         assert caught.value.kind == "missing"
 
+    @pytest.mark.real
     @pytest.mark.parametrize("opened", [True, False])
     async def test_an_interrupted_restore_does_not_advance_the_applied_index(
         self, opened: bool
@@ -509,6 +515,7 @@ class TestViews:
                     await trio.sleep(0.002)
         assert all(index == count for index, count in seen)
 
+    @pytest.mark.real
     async def test_a_blocking_view_is_taken_in_a_thread_between_batches(self) -> None:
         with Gate() as gate:
             machine = Slow(gate)
@@ -536,6 +543,7 @@ class TestViews:
             assert index == len(list(view)) - 1
             assert threading.main_thread().ident not in machine.threads
 
+    @pytest.mark.real
     async def test_no_batch_runs_while_a_view_is_taken_in_the_thread(self) -> None:
         with Gate() as gate:
             bench = Bench(Slow(gate))

@@ -25,7 +25,7 @@ def test_deprecated_members_are_inherited() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:RaftGroup.* is deprecated")
-async def test_deprecated_members_forward(virtual_time: None) -> None:
+async def test_deprecated_members_forward() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
             leader = await cluster.leader()

@@ -14,8 +14,6 @@ from trioraft import step
 from trioraft.replicated import _body, _methods, _replica, calls_of
 from trioraft.replicated.exchange import _transactions
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
-
 ENCODING = _replica, "encode_result"
 
 

@@ -13,8 +13,6 @@ from tests.manager.cluster import eventually, running_cluster
 from trioraft.group import _requests, driver_of
 from trioraft.wire import RequestKind, encode_value
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
-
 QUERY = encode_value(["count", {"rows": ROWS}])
 
 

@@ -49,9 +49,7 @@ class TestProposals:
         assert len(proposals) == 0
 
 
-async def test_callers_of_a_deposed_leader_get_an_error_in_an_idle_group(
-    virtual_time: None,
-) -> None:
+async def test_callers_of_a_deposed_leader_get_an_error_in_an_idle_group() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
             leader, _ = await leader_and_other(cluster)
@@ -115,7 +113,7 @@ class TestFates:
         assert await replica.fate(EntryId(1, 1)) == "applied"
         assert await replica.fate(EntryId(1, 2)) == "dropped"
 
-    async def test_the_outcome_waits_for_the_applied_index(self, virtual_time: None) -> None:
+    async def test_the_outcome_waits_for_the_applied_index(self) -> None:
         replica, fates = Replica({1: 1, 2: 1, 3: 1}), list[str]()
 
         async def ask(index: int) -> None:
@@ -131,7 +129,7 @@ class TestFates:
         assert fates == ["applied"]
         assert replica.applier.waiting == 0
 
-    async def test_a_newer_term_at_an_earlier_index_means_dropped(self, virtual_time: None) -> None:
+    async def test_a_newer_term_at_an_earlier_index_means_dropped(self) -> None:
         replica, fates = Replica({1: 1, 2: 3, 3: 3}), list[str]()
 
         async def ask() -> None:
@@ -156,7 +154,7 @@ class TestFates:
         "error", [GroupStoppedError(7), NotLeaderError(None)], ids=["stopped", "removed"]
     )
     async def test_a_stop_or_removal_while_waiting_gives_an_unknown_outcome(
-        self, virtual_time: None, error: Exception
+        self, error: Exception
     ) -> None:
         replica, fates = Replica({1: 1}), list[str]()
         replica.apply_to(1)
@@ -179,7 +177,7 @@ class TestFates:
         assert await replica.fate(EntryId(1, 5)) == "unknown"
         assert await replica.fate(EntryId(1, 2)) == "applied"
 
-    async def test_cancellation_removes_the_waiter(self, virtual_time: None) -> None:
+    async def test_cancellation_removes_the_waiter(self) -> None:
         replica = Replica({1: 1})
         with trio.move_on_after(1) as scope:
             await replica.fate(EntryId(1, 5))
@@ -187,7 +185,7 @@ class TestFates:
         assert replica.applier.waiting == 0
 
 
-async def test_a_waiter_completes_once(virtual_time: None) -> None:
+async def test_a_waiter_completes_once() -> None:
     proposals, waiter = Proposals(), Waiter()
     proposals.add(waiter, EntryId(1, 4))
     proposals.answer(2, 2, None)

@@ -67,16 +67,14 @@ def runs(*queries):
         (None, [1, 1, 1, 1]),
     ],
 )
-async def test_a_notification_wakes_its_topic_and_its_prefixes(
-    virtual_time, replica, topic, expected
-):
+async def test_a_notification_wakes_its_topic_and_its_prefixes(replica, topic, expected):
     queries = [await replica.park("a", "a/b")]
     queries += [await replica.park(prefix=prefix) for prefix in ("a/", "a/b", "")]
     await replica.apply(topic, topic)
     assert runs(*queries) == expected
 
 
-async def test_a_notification_is_delivered_only_when_its_entry_is_applied(virtual_time, replica):
+async def test_a_notification_is_delivered_only_when_its_entry_is_applied(replica):
     query = await replica.park("a")
     replica.parking.notify(2, "a")
     await replica.apply()
@@ -85,7 +83,7 @@ async def test_a_notification_is_delivered_only_when_its_entry_is_applied(virtua
     assert runs(query) == [1]
 
 
-async def test_a_command_that_overtakes_a_running_query_is_not_missed(virtual_time, replica):
+async def test_a_command_that_overtakes_a_running_query_is_not_missed(replica):
     query = await replica.park("a")
     query.duration = 0.1
     await replica.apply("a")
@@ -95,7 +93,7 @@ async def test_a_command_that_overtakes_a_running_query_is_not_missed(virtual_ti
     assert query.outcome == Attempt(b"", 2, None)
 
 
-async def test_a_slow_query_sleeps_although_commands_keep_overtaking_it(virtual_time, replica):
+async def test_a_slow_query_sleeps_although_commands_keep_overtaking_it(replica):
     query = await replica.park("a")
     query.duration = 0.1
     await replica.apply("a")
@@ -105,7 +103,7 @@ async def test_a_slow_query_sleeps_although_commands_keep_overtaking_it(virtual_
     assert runs(query) == [2]
 
 
-async def test_a_query_learns_the_mark_up_to_which_nothing_concerned_it(virtual_time, replica):
+async def test_a_query_learns_the_mark_up_to_which_nothing_concerned_it(replica):
     query = await replica.park("a")
     await replica.apply("b", mark=7)
     await replica.apply("b")
@@ -118,7 +116,7 @@ async def test_a_query_learns_the_mark_up_to_which_nothing_concerned_it(virtual_
     assert query.runs == [7, 9, None, 9]
 
 
-async def test_each_notification_wakes_one_query_of_a_line(virtual_time, replica):
+async def test_each_notification_wakes_one_query_of_a_line(replica):
     line = [await replica.park(line="jobs") for _ in range(3)]
     await replica.apply("jobs")
     assert runs(*line) == [1, 0, 0]
@@ -126,7 +124,7 @@ async def test_each_notification_wakes_one_query_of_a_line(virtual_time, replica
     assert runs(*line) == [2, 1, 0]
 
 
-async def test_a_query_keeps_its_place_in_line_while_it_runs(virtual_time, replica):
+async def test_a_query_keeps_its_place_in_line_while_it_runs(replica):
     line = [await replica.park(f"own/{number}", line="jobs") for number in range(3)]
     await replica.apply("own/2")
     await replica.apply("jobs")
@@ -134,7 +132,7 @@ async def test_a_query_keeps_its_place_in_line_while_it_runs(virtual_time, repli
 
 
 @pytest.mark.parametrize("how", ["result", "cancelled", "another line"])
-async def test_the_next_in_line_runs_soon_after_the_first_has_left(virtual_time, replica, how):
+async def test_the_next_in_line_runs_soon_after_the_first_has_left(replica, how):
     first, second, third = [await replica.park(line="jobs") for _ in range(3)]
     if how == "cancelled":
         first.scope.cancel()
@@ -147,7 +145,7 @@ async def test_the_next_in_line_runs_soon_after_the_first_has_left(virtual_time,
     assert runs(second, third) == [1, 0]
 
 
-async def test_the_end_of_a_round_further_back_does_not_disturb_the_line(virtual_time, replica):
+async def test_the_end_of_a_round_further_back_does_not_disturb_the_line(replica):
     first = await replica.park(line="jobs")
     second = await replica.park(line="jobs", seconds=1)
     await trio.sleep(2)
@@ -155,19 +153,19 @@ async def test_the_end_of_a_round_further_back_does_not_disturb_the_line(virtual
     assert runs(first) == [0]
 
 
-async def test_only_the_first_in_line_has_a_timeout(virtual_time, replica):
+async def test_only_the_first_in_line_has_a_timeout(replica):
     line = [await replica.park(line="jobs", timeout=1) for _ in range(2)]
     await trio.sleep(2.5)
     assert runs(*line) == [2, 0]
 
 
-async def test_a_timeout_of_zero_is_not_a_busy_loop(virtual_time, replica):
+async def test_a_timeout_of_zero_is_not_a_busy_loop(replica):
     query = await replica.park(timeout=0)
     await trio.sleep(0.105)
     assert runs(query) == [10]
 
 
-async def test_a_replica_without_a_leader_parks_nothing(virtual_time, replica):
+async def test_a_replica_without_a_leader_parks_nothing(replica):
     query = await replica.park("a")
     replica.has_leader = False
     await replica.apply(None)
@@ -177,9 +175,7 @@ async def test_a_replica_without_a_leader_parks_nothing(virtual_time, replica):
 @pytest.mark.parametrize(
     ("options", "is_overdue"), [({}, True), ({"line": "b"}, False), ({"timeout": 60}, False)]
 )
-async def test_a_result_without_a_notification_is_marked(
-    virtual_time, replica, options, is_overdue
-):
+async def test_a_result_without_a_notification_is_marked(replica, options, is_overdue):
     query = await replica.park("a", **options)
     query.condition = None
     await replica.apply()
@@ -187,7 +183,7 @@ async def test_a_result_without_a_notification_is_marked(
     assert query.outcome.is_overdue is is_overdue
 
 
-async def test_cancelled_queries_leave_nothing_behind(virtual_time, replica):
+async def test_cancelled_queries_leave_nothing_behind(replica):
     for query in [await replica.park("a", prefix="b", line="c") for _ in range(2)]:
         query.scope.cancel()
     await replica.apply("d")

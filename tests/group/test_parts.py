@@ -14,6 +14,7 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.clocks import jump
 from tests.core.harness import TIMING, make_leader
 from tests.ports import Noted
 from trioraft._types import EntryId, Member
@@ -110,7 +111,7 @@ class TestEngine:
 
         def turn(number: int, now: int) -> None:
             rounds.turns[-1].append(number)
-            time.sleep(ROUND_SECONDS / 4)  # simulate CPU work
+            jump(ROUND_SECONDS / 4)  # simulate CPU work
             if rest[number]:
                 rest[number] -= 1
                 scheduler.wake(partial(turn, number))
@@ -134,6 +135,7 @@ class TestEngine:
         assert turned == [7]
 
     async def test_a_few_steps_run_inline_and_many_in_the_scheduler_task(self) -> None:
+        jump(1)  # the scheduler takes the time 0 for the past
         rounds, turned, sending = MessageBatcher(), list[int](), Hearing()
         scheduler = GroupScheduler(lambda: 7, sending)
         async with running(scheduler, rounds):
@@ -149,8 +151,9 @@ class TestEngine:
                 assert turned == [7] * count
         assert sending.rounds == [True, True, False]
 
-    def test_an_event_outside_a_batch_waits_for_a_step(self) -> None:
+    async def test_an_event_outside_a_batch_waits_for_a_step(self) -> None:
         """An event may arrive just after a batch of steps, whose clock reading is then stale."""
+        jump(1)  # the scheduler takes the time 0 for the past
         scheduler = GroupScheduler(lambda: 7, Hearing())
         with scheduler as (now, end):
             assert (scheduler.now, scheduler.end) == (now, end)
@@ -160,6 +163,7 @@ class TestEngine:
     async def test_accumulated_wakeups_are_left_to_the_scheduler_task(self, monkeypatch) -> None:
         # The frames must count as a burst even if the process is descheduled between them.
         monkeypatch.setattr("trioraft.group._scheduler.BURST_SECONDS", 60)
+        jump(1)  # the scheduler takes the time 0 for the past
         rounds, turned = MessageBatcher(), list[int]()
         scheduler = GroupScheduler(lambda: 7, Hearing())
         async with running(scheduler, rounds):

@@ -123,6 +123,7 @@ async def test_a_query_waits_for_a_restore_and_sees_its_state() -> None:
     assert at_once.question.applied_index == AT.index  # type: ignore[attr-defined]  # attached by `ask`
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("index", [0, 5])
 async def test_a_cancelled_query_never_runs(index: int) -> None:
     machine = BlockingAsked()
@@ -148,6 +149,7 @@ class Held(BlockingAsked):
         return super().apply(command, context)
 
 
+@pytest.mark.real
 async def test_a_stop_fails_running_due_and_waiting_queries() -> None:
     machine = Held()
     bench = Bench(machine, patience=5)

@@ -11,8 +11,6 @@ from tests.atomic.kit import two_nodes
 from tests.group.test_walks import applier_of, spying
 from trioraft.replicated import _journal
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
-
 
 class Builder(trioraft.Replicated, strict=True):
     def __init__(self):

@@ -47,9 +47,7 @@ class Spawns(trio.abc.Instrument):
         }
 
 
-async def test_background_work_runs_in_the_nursery_of_its_group(
-    virtual_time: None,
-) -> None:
+async def test_background_work_runs_in_the_nursery_of_its_group() -> None:
     spawns = Spawns()
     trio.lowlevel.add_instrument(spawns)
     config = GroupConfig(keep_entries=0)
@@ -72,7 +70,7 @@ async def test_background_work_runs_in_the_nursery_of_its_group(
             assert "take snapshot" not in spawns.of(leader, 2)
 
 
-async def test_an_idle_group_has_no_task(virtual_time: None) -> None:
+async def test_an_idle_group_has_no_task() -> None:
     async with running_cluster(nodes=1, groups=2) as cluster:
         with trio.fail_after(300):
             node = await cluster.leader(1)

@@ -36,8 +36,6 @@ from trioraft.replicated.exchange import _transactions
 from trioraft.replicated.values import _values, pack
 from trioraft.wire import _value, decode_value, encode_value
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
-
 ROWS = [{"id": number, "tags": ["a"]} for number in range(6000)]
 BODIES: list[tuple[str, bool]] = []
 """The bodies that have run, and whether each did so on the event loop."""
@@ -166,7 +164,7 @@ def applier_of(world):
 
 async def restart(world, machine):
     world.cluster.lazy = True
-    await world.cluster.stop(1)
+    await world.cluster.stop(1, crash=True)
     await world.cluster.start(1)
     await world.node_of(1).add_group(1, machine, members={1})
 

@@ -24,7 +24,7 @@ def test_the_rights(tmp_path):
     }
 
 
-async def test_the_tail_reader_neither_skips_nor_repeats_after_a_reset(virtual_time):
+async def test_the_tail_reader_neither_skips_nor_repeats_after_a_reset():
     names = await run("clients.md", {"__name__": __name__}, only=slice(1))
     options = {
         "placement": trioraft.PlacementConfig(objects=[names["Party"]], directory=[1]),

@@ -39,7 +39,7 @@ def test_the_page_runs_as_printed(reader, tmp_path):
     assert reader.compared == 4
 
 
-async def test_monitoring_and_leaders(virtual_time, capsys):
+async def test_monitoring_and_leaders(capsys):
     names = await run("embedding.md", {}, only=slice(2, 3))
     async with nodes(1, 2, instruments=[names["Elections"]()]) as (managers, _):
         for manager in managers.values():

@@ -24,7 +24,7 @@ class Total(trioraft.StateMachine):
 
 
 @pytest.mark.parametrize(("is_compacted", "expected"), [(False, [3, 7, 12]), (True, [7, 12])])
-async def test_the_reader_counts_each_command_once(virtual_time, is_compacted, expected):
+async def test_the_reader_counts_each_command_once(is_compacted, expected):
     follow = (await run("state_machines.md", {"trioraft": trioraft}))["follow"]
     async with nodes(group_config=trioraft.GroupConfig(keep_entries=0)) as (managers, _):
         group = await managers[1].add_group(7, Total(), members={1})

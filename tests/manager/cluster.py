@@ -14,6 +14,7 @@ import pytest
 import trio
 
 import trioraft
+from tests.crashes import crash_at_stop
 from trioraft import (
     ApplyContext,
     GroupConfig,
@@ -97,6 +98,10 @@ class SimNode:
 
     def group(self, group_id: int = 1) -> RaftGroup:
         return self.up.get_group(group_id)
+
+    def crash_at_stop(self) -> None:
+        if self.manager is not None:
+            crash_at_stop(self.manager)
 
 
 def address_of(node_id: int) -> str:
@@ -226,6 +231,7 @@ class Cluster:
         """
         for node_id in node_ids:
             node = self.nodes[node_id]
+            node.crash_at_stop()
             self.network.kill(node_id)
             node.disk.crash(keep)
         for node_id in node_ids:
@@ -235,17 +241,25 @@ class Cluster:
             node.manager = None
         await trio.testing.wait_all_tasks_blocked()
 
-    async def stop(self, node_id: int) -> None:
-        """Cancel a node's process and wait until it is gone."""
+    async def stop(self, node_id: int, *, crash: bool = False) -> None:
+        """Cancel a node's process and wait until it is gone. With `crash`, it takes no final
+        snapshots, and so replays its log at the next start.
+        """
         node = self.nodes[node_id]
+        if crash:
+            node.crash_at_stop()
         assert node.scope is not None
         assert node.done is not None
         node.scope.cancel()
         await node.done.wait()
 
-    async def quit(self, node_id: int) -> None:
-        """Shut a node down cleanly."""
+    async def quit(self, node_id: int, *, crash: bool = False) -> None:
+        """Shut a node down cleanly. With `crash`, it hands its groups over and notifies its peers,
+        but dies before its final snapshots.
+        """
         node = self.nodes[node_id]
+        if crash:
+            node.crash_at_stop()
         assert node.quit is not None
         assert node.done is not None
         node.quit.set()

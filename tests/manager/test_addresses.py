@@ -53,6 +53,7 @@ def all_live(cluster: Cluster) -> bool:
     )
 
 
+@pytest.mark.real
 async def test_MB_17_a_node_that_moves_is_found_by_all_and_its_old_address_gets_nothing(
     tmp_path: Path,
 ) -> None:
@@ -138,9 +139,7 @@ class _Town:
         await done.wait()
 
 
-async def test_an_unknown_node_is_rejected_until_its_address_is_set(
-    virtual_time: None,
-) -> None:
+async def test_an_unknown_node_is_rejected_until_its_address_is_set() -> None:
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery, groups=0)
         for node_id in (1, 2):
@@ -163,9 +162,7 @@ async def test_an_unknown_node_is_rejected_until_its_address_is_set(
             nursery.cancel_scope.cancel()
 
 
-async def test_set_address_overrides_the_startup_configuration(
-    virtual_time: None,
-) -> None:
+async def test_set_address_overrides_the_startup_configuration() -> None:
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(100):
             await cluster.nodes[1].up.set_address(3, NEW)
@@ -179,7 +176,7 @@ async def test_set_address_overrides_the_startup_configuration(
 
 
 async def test_a_node_that_starts_where_it_is_configured_has_not_moved(
-    virtual_time: None, caplog: pytest.LogCaptureFixture
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level("INFO", "trioraft.node")
     async with running_cluster(groups=0) as cluster:
@@ -189,9 +186,7 @@ async def test_a_node_that_starts_where_it_is_configured_has_not_moved(
         assert f"node 2 is at {NEW} from now on; it was at {address_of(2)}" in caplog.text
 
 
-async def test_a_node_can_announce_its_own_new_address(
-    virtual_time: None,
-) -> None:
+async def test_a_node_can_announce_its_own_new_address() -> None:
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(100):
             await cluster.nodes[2].up.set_address(2, NEW)
@@ -201,12 +196,10 @@ async def test_a_node_can_announce_its_own_new_address(
             )
 
 
-async def test_a_restarted_node_learns_the_addresses_it_missed(
-    virtual_time: None,
-) -> None:
+async def test_a_restarted_node_learns_the_addresses_it_missed() -> None:
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(100):
-            await cluster.stop(3)
+            await cluster.stop(3, crash=True)
             await cluster.nodes[1].up.set_address(2, NEW)
             await eventually(lambda: known(cluster.nodes[2], 2) == NEW)
             await cluster.start(3)
@@ -215,7 +208,7 @@ async def test_a_restarted_node_learns_the_addresses_it_missed(
 
 @pytest.mark.parametrize("chunk, count", [(16, 20), pytest.param(256, 300, marks=pytest.mark.slow)])
 async def test_a_new_peer_gets_all_addresses_before_its_store_id_is_pinned(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch, chunk: int, count: int
+    monkeypatch: pytest.MonkeyPatch, chunk: int, count: int
 ) -> None:
     """The addresses span several chunks, and arrive before the sender's store id is durable."""
     monkeypatch.setattr(_address_book, "_CHUNK", min(chunk, _address_book._CHUNK))
@@ -231,9 +224,7 @@ async def test_a_new_peer_gets_all_addresses_before_its_store_id_is_pinned(
 
 
 @pytest.mark.parametrize("first", [1, 2])
-async def test_concurrent_conflicting_announcements_converge(
-    virtual_time: None, first: int
-) -> None:
+async def test_concurrent_conflicting_announcements_converge(first: int) -> None:
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(100):
             cluster.network.cut(1, 2)
@@ -245,6 +236,7 @@ async def test_concurrent_conflicting_announcements_converge(
             await eventually(lambda: everybody_says(cluster, 3, "127.0.0.1:8888"))
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("node_id", "address", "text"),
     [
@@ -297,9 +289,7 @@ async def test_set_address_fails_on_a_stopped_node() -> None:
             await manager.set_address(2, NEW)
 
 
-async def test_a_node_can_stop_while_it_persists_an_address(
-    virtual_time: None,
-) -> None:
+async def test_a_node_can_stop_while_it_persists_an_address() -> None:
     """The call succeeds once the address is durable; peers learn it after the next start."""
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(100):
@@ -315,13 +305,14 @@ async def test_a_node_can_stop_while_it_persists_an_address(
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(node.up.set_address, 3, NEW)
                 await is_writing.wait()
-                await cluster.quit(1)
+                await cluster.quit(1, crash=True)
             node.disk.hook = None
             assert known(cluster.nodes[2], 3) == address_of(3)
             await cluster.start(1)
             await eventually(lambda: everybody_says(cluster, 3, NEW))
 
 
+@pytest.mark.real
 async def test_a_persisted_address_that_is_now_forbidden_does_not_prevent_startup(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -343,9 +334,7 @@ async def test_a_persisted_address_that_is_now_forbidden_does_not_prevent_startu
             assert storage.peers[2].address_version > 5, "newer than what others may still have"
 
 
-async def test_an_address_is_announced_only_once_durable(
-    virtual_time: None,
-) -> None:
+async def test_an_address_is_announced_only_once_durable() -> None:
     async with running_cluster(groups=0) as cluster:
         gate = trio.Event()
 
@@ -364,9 +353,7 @@ async def test_an_address_is_announced_only_once_durable(
             await eventually(lambda: everybody_says(cluster, 3, NEW))
 
 
-async def test_a_disk_error_fails_set_address_but_is_retried_for_gossip(
-    virtual_time: None,
-) -> None:
+async def test_a_disk_error_fails_set_address_but_is_retried_for_gossip() -> None:
     async with running_cluster(groups=0) as cluster:
 
         async def fail(call: DiskCall) -> None:
@@ -391,9 +378,7 @@ async def test_a_disk_error_fails_set_address_but_is_retried_for_gossip(
             assert cluster.nodes[2].up._parts.storage.peers[3].address == "127.0.0.1:9001"
 
 
-async def test_gossip_cannot_overfill_the_address_book(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_gossip_cannot_overfill_the_address_book(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_address_book, "ADDRESSES_MAX", 5)
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(100):
@@ -409,7 +394,7 @@ async def test_gossip_cannot_overfill_the_address_book(
 
 
 async def test_an_implausible_timestamp_does_not_block_later_announcements(
-    virtual_time: None, caplog: pytest.LogCaptureFixture
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with running_cluster(groups=0) as cluster:
         await eventually(lambda: all_live(cluster))
@@ -420,9 +405,7 @@ async def test_an_implausible_timestamp_does_not_block_later_announcements(
         await eventually(lambda: everybody_says(cluster, 3, NEW))
 
 
-async def test_simultaneous_connections_send_the_address_book_once(
-    virtual_time: None,
-) -> None:
+async def test_simultaneous_connections_send_the_address_book_once() -> None:
     async with running_cluster(groups=0, nodes=2) as cluster:
         with trio.fail_after(100):
             manager = cluster.nodes[1].up

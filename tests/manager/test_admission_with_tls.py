@@ -23,6 +23,8 @@ from trioraft.objects import Counter
 from trioraft.sessions import Waiter
 from trioraft.wire import RequestKind
 
+pytestmark = pytest.mark.real
+
 FAST = MultiRaftConfig(heartbeat_interval=0.05, election_timeout=0.5)
 
 

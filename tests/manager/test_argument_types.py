@@ -21,6 +21,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "home"
 
 
+@pytest.mark.real
 async def test_strings_are_not_booleans_and_addresses_are_distinct() -> None:
     class Odd(Counter):
         blocking: Any = "false"

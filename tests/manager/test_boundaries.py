@@ -28,9 +28,7 @@ def test_no_other_module_uses_a_private_attribute_of_the_manager() -> None:
     assert offenders == []
 
 
-async def test_internal_members_are_inherited_and_still_available(
-    virtual_time: None,
-) -> None:
+async def test_internal_members_are_inherited_and_still_available() -> None:
     assert INTERNAL.isdisjoint(vars(trioraft.MultiRaftManager))
     async with running_cluster(nodes=1) as cluster:
         assert {*dir(cluster.nodes[1].up)} >= INTERNAL

@@ -63,7 +63,7 @@ def clients_of(cluster) -> int:
     return sum(transport._server.statistics().clients for transport in transports)
 
 
-async def test_every_node_opens_a_group_by_name_or_id(virtual_time: None) -> None:
+async def test_every_node_opens_a_group_by_name_or_id() -> None:
     on_two = hosting(1, 2)
     async with placing(4, placement=lambda node_id: on_two(node_id) if node_id < 4 else None) as c:
         group = await c.nodes[3].up.create_group("books", "Ledger", replicas=2)
@@ -85,7 +85,7 @@ async def test_every_node_opens_a_group_by_name_or_id(virtual_time: None) -> Non
                 await manager.open("books", Map).get("key")
 
 
-async def test_a_numbered_group_on_other_nodes(virtual_time: None) -> None:
+async def test_a_numbered_group_on_other_nodes() -> None:
     async with running_cluster(nodes=3, members={1, 2}, machine=Ledger) as cluster:
         with trio.fail_after(120):
             third = cluster.nodes[3].up
@@ -103,7 +103,7 @@ async def test_a_numbered_group_on_other_nodes(virtual_time: None) -> None:
 
 
 async def test_commands_are_applied_once_while_a_group_moves(
-    virtual_time: None, seed: int, monkeypatch: pytest.MonkeyPatch
+    seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     streams, dial = [], _connection._dial
 
@@ -153,7 +153,7 @@ async def test_commands_are_applied_once_while_a_group_moves(
         assert all(stored[length - 1] == item for item, length in results.items())
 
 
-async def test_a_replica_that_arrives_is_used(virtual_time: None) -> None:
+async def test_a_replica_that_arrives_is_used() -> None:
     async with placing(3, placement=hosting()) as cluster:
         group = await cluster.nodes[1].up.create_group("books", "Ledger", replicas=1)
         target = cluster.nodes[group.nodes[0] % 3 + 1].up
@@ -172,7 +172,7 @@ class Ledger2(Ledger):
         self.items.clear()
 
 
-async def test_a_lagging_local_replica_does_not_hide_an_upgrade(virtual_time: None) -> None:
+async def test_a_lagging_local_replica_does_not_hide_an_upgrade() -> None:
     config = PlacementConfig(objects=[Ledger2], directory=[1, 2, 3])
     async with placing(3, placement=lambda _: config) as cluster:
         await settle(cluster)
@@ -189,7 +189,7 @@ async def test_a_lagging_local_replica_does_not_hide_an_upgrade(virtual_time: No
         await ledger.clear()
 
 
-async def test_a_lock_is_held_through_a_node_without_a_replica(virtual_time: None) -> None:
+async def test_a_lock_is_held_through_a_node_without_a_replica() -> None:
     async with placing(3, placement=hosting(1)) as cluster:
         await cluster.nodes[1].up.create_group("lock", Lock, replicas=1)
         events = []
@@ -206,7 +206,7 @@ async def test_a_lock_is_held_through_a_node_without_a_replica(virtual_time: Non
         assert events == ["in", "out"] * 3
 
 
-async def test_typed_values_through_a_node_without_a_replica(virtual_time: None) -> None:
+async def test_typed_values_through_a_node_without_a_replica() -> None:
     async with placing(3, placement=hosting(1)) as cluster, connect(cluster, 3) as client:
         await client.create_group("prices", Map[Decimal], replicas=1)
         await cluster.nodes[2].up.open("prices", Map[Decimal]).put("tea", Decimal("1.50"))
@@ -214,9 +214,7 @@ async def test_typed_values_through_a_node_without_a_replica(virtual_time: None)
             assert await place.open("prices", Map[Decimal]).get("tea") == Decimal("1.50")
 
 
-async def test_a_proxy_stays_with_its_group_when_the_name_is_reused(
-    virtual_time: None,
-) -> None:
+async def test_a_proxy_stays_with_its_group_when_the_name_is_reused() -> None:
     async with placing(4, placement=hosting(1, 2)) as cluster, connect(cluster, 1) as client:
         operator = cluster.nodes[2].up
         await operator.create_group("books", "Ledger", replicas=2)
@@ -240,15 +238,13 @@ async def test_a_proxy_stays_with_its_group_when_the_name_is_reused(
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_names_resolve_while_the_directory_has_no_quorum(
-    virtual_time: None, restarts: bool
-) -> None:
+async def test_names_resolve_while_the_directory_has_no_quorum(restarts: bool) -> None:
     async with placing(5, placement=hosting(4)) as cluster:
         await cluster.nodes[1].up.create_group("books", "Ledger", replicas=1)
         await settle(cluster)
         await cluster.crash(1, 2)
         for node_id in (3, 4) if restarts else ():  # these forget what the directory committed
-            await cluster.quit(node_id)
+            await cluster.quit(node_id, crash=True)
             await cluster.start(node_id)
         async with connect(cluster, 3, patience=10) as client:
             for length, place in enumerate([client, cluster.nodes[4].up, cluster.nodes[5].up], 1):
@@ -257,9 +253,7 @@ async def test_names_resolve_while_the_directory_has_no_quorum(
                 await client.open("unknown", Ledger).all()
 
 
-async def test_a_lagging_directory_replica_is_not_believed_over_a_current_one(
-    virtual_time: None,
-) -> None:
+async def test_a_lagging_directory_replica_is_not_believed_over_a_current_one() -> None:
     async with placing(4, placement=hosting(1)) as cluster:
         first = cluster.nodes[1].up
         await first.create_group("books", "Ledger", replicas=1)
@@ -279,7 +273,7 @@ async def test_a_lagging_directory_replica_is_not_believed_over_a_current_one(
 
 
 @pytest.mark.slow
-async def test_calls_end_when_the_node_stops(virtual_time: None) -> None:
+async def test_calls_end_when_the_node_stops() -> None:
     async with placing(3, placement=hosting(1)) as cluster:
         manager = cluster.nodes[2].up
         await manager.create_group("books", "Ledger", replicas=1)
@@ -289,7 +283,7 @@ async def test_calls_end_when_the_node_stops(virtual_time: None) -> None:
 
         async def stop_later() -> None:
             await trio.sleep(65)  # longer than a client would wait
-            await cluster.quit(2)
+            await cluster.quit(2, crash=True)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(stop_later)
@@ -300,9 +294,7 @@ async def test_calls_end_when_the_node_stops(virtual_time: None) -> None:
             await ledger.append(1)
 
 
-async def test_a_transport_that_cannot_open_client_streams(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_transport_that_cannot_open_client_streams(monkeypatch: pytest.MonkeyPatch) -> None:
     default = MultiplexedTransport.open_client_stream
     monkeypatch.setattr(MemoryTransport, "open_client_stream", default)
     async with placing(3, placement=hosting(1)) as cluster:

@@ -136,7 +136,7 @@ async def leader_and_others(cluster: Cluster) -> tuple[SimNode, list[SimNode]]:
 
 
 @pytest.mark.parametrize("machine", [Tally, BlockingTally])
-async def test_a_killed_leader_fails_no_call(virtual_time: None, machine: type[Tally]) -> None:
+async def test_a_killed_leader_fails_no_call(machine: type[Tally]) -> None:
     async with running_tallies(machine) as cluster:
         with trio.fail_after(60):
             leader, others = await leader_and_others(cluster)
@@ -157,7 +157,7 @@ async def test_a_killed_leader_fails_no_call(virtual_time: None, machine: type[T
             assert 0.9 * E < max(client.longest for client in clients) < election + 0.2
 
 
-async def test_whatever_happens_each_call_is_applied_once(virtual_time: None, seed: int) -> None:
+async def test_whatever_happens_each_call_is_applied_once(seed: int) -> None:
     """Inject crashes, one- and two-way partitions, snapshots and cancellations. Only the library
     retries.
     """
@@ -223,9 +223,7 @@ async def test_whatever_happens_each_call_is_applied_once(virtual_time: None, se
         assert len(answered) > 30
 
 
-async def test_the_next_leader_completes_calls_stuck_on_a_hung_state_machine(
-    virtual_time: None,
-) -> None:
+async def test_the_next_leader_completes_calls_stuck_on_a_hung_state_machine() -> None:
     async with running_tallies(HangingTally) as cluster:
         with trio.fail_after(60):
             leader, others = await leader_and_others(cluster)
@@ -249,9 +247,7 @@ async def test_the_next_leader_completes_calls_stuck_on_a_hung_state_machine(
             assert sorted((await cluster.settle())[1:]) == list(range(30))
 
 
-async def test_calls_and_queries_wait_for_a_majority_and_report_the_delay(
-    virtual_time: None,
-) -> None:
+async def test_calls_and_queries_wait_for_a_majority_and_report_the_delay() -> None:
     async with running_tallies() as cluster:
         with trio.fail_after(200):
             _, (node, *_) = await leader_and_others(cluster)
@@ -287,7 +283,7 @@ async def test_calls_and_queries_wait_for_a_majority_and_report_the_delay(
 
 
 @pytest.mark.parametrize("count", [2_000, pytest.param(10_000, marks=pytest.mark.slow)])
-async def test_thousands_of_calls_at_once(virtual_time: None, count: int) -> None:
+async def test_thousands_of_calls_at_once(count: int) -> None:
     async with running_tallies() as cluster:
         with trio.fail_after(200):
             _, (node, *_) = await leader_and_others(cluster)
@@ -299,9 +295,7 @@ async def test_thousands_of_calls_at_once(virtual_time: None, count: int) -> Non
             assert sorted(await cluster.settle()) == list(range(count))
 
 
-async def test_calls_beyond_calls_max_are_rejected(
-    virtual_time: None,
-) -> None:
+async def test_calls_beyond_calls_max_are_rejected() -> None:
     async with running_tallies(nodes=2, group_config=GroupConfig(calls_max=100)) as cluster:
         with trio.fail_after(60):
             _, (node,) = await leader_and_others(cluster)
@@ -321,7 +315,7 @@ async def test_calls_beyond_calls_max_are_rejected(
 class TestSessions:
     """How the library manages the session of a replicated object."""
 
-    async def test_the_first_call_opens_the_session(self, virtual_time: None) -> None:
+    async def test_the_first_call_opens_the_session(self) -> None:
         async with running_tallies() as cluster:
             with trio.fail_after(60):
                 leader, others = await leader_and_others(cluster)
@@ -333,7 +327,7 @@ class TestSessions:
                     await tally(others[0]).put("x")
                     assert leader.group().status().last_index == last + entries
 
-    async def test_an_evicted_session_is_replaced(self, virtual_time: None) -> None:
+    async def test_an_evicted_session_is_replaced(self) -> None:
         async with running_tallies(group_config=GroupConfig(sessions_max=1)) as cluster:
             with trio.fail_after(60):
                 for place in range(1, 10):
@@ -341,7 +335,7 @@ class TestSessions:
                 assert await cluster.settle() == list(range(1, 10))
 
     async def test_a_possibly_applied_call_is_not_retried_in_a_new_session(
-        self, virtual_time: None, monkeypatch: pytest.MonkeyPatch
+        self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         resend_no_responses(monkeypatch)
         async with running_tallies(group_config=GroupConfig(sessions_max=1)) as cluster:
@@ -358,7 +352,7 @@ class TestSessions:
                 assert await tally(node).put("after") == 4
                 assert (await cluster.settle()).count("once") == 1
 
-    async def test_a_restarted_object_opens_a_new_session(self, virtual_time: None) -> None:
+    async def test_a_restarted_object_opens_a_new_session(self) -> None:
         async with running_tallies() as cluster:
             with trio.fail_after(60):
                 _, (node, _) = await leader_and_others(cluster)
@@ -394,11 +388,11 @@ class TestAnswers:
                 return answers[0], (await cluster.settle()).count("once")
 
     @pytest.mark.parametrize("size", [200_000, 400_000])
-    async def test_a_lost_result_is_returned_again(self, virtual_time: None, size: int) -> None:
+    async def test_a_lost_result_is_returned_again(self, size: int) -> None:
         assert await self.lose_answer(size) == (b"x" * size, 1)
 
     async def test_a_lost_result_too_large_to_cache_raises_result_error(
-        self, virtual_time: None, monkeypatch: pytest.MonkeyPatch
+        self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr("trioraft.sessions._held.BYTES_MAX", 300_000)
         answer, count = await self.lose_answer(400_000)
@@ -406,9 +400,7 @@ class TestAnswers:
         assert "applied, once" in str(answer)
         assert count == 1
 
-    async def test_a_large_result_is_returned_on_the_first_attempt(
-        self, virtual_time: None
-    ) -> None:
+    async def test_a_large_result_is_returned_on_the_first_attempt(self) -> None:
         async with running_tallies() as cluster:
             with trio.fail_after(60):
                 leader, (node, _) = await leader_and_others(cluster)
@@ -417,7 +409,7 @@ class TestAnswers:
 
 
 async def test_a_replica_gets_a_snapshot_while_its_caller_waits(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     resend_no_responses(monkeypatch)
     async with running_tallies(
@@ -465,7 +457,7 @@ class NewerTally(Tally):
         return len(self.commands)
 
 
-async def test_an_upgrade_outlives_the_leader(virtual_time: None) -> None:
+async def test_an_upgrade_outlives_the_leader() -> None:
     async with running_tallies(NewerTally) as cluster:
         with trio.fail_after(60):
             leader, others = await leader_and_others(cluster)
@@ -482,7 +474,7 @@ async def test_an_upgrade_outlives_the_leader(virtual_time: None) -> None:
 class TestTheEnd:
     """Pending calls on a replica that is stopped or removed."""
 
-    async def test_calls_fail_when_the_replica_stops(self, virtual_time: None) -> None:
+    async def test_calls_fail_when_the_replica_stops(self) -> None:
         async with running_tallies(nodes=2) as cluster:
             with trio.fail_after(60):
                 _, (node,) = await leader_and_others(cluster)
@@ -501,7 +493,7 @@ class TestTheEnd:
                         await node.up.remove_group(1, force=True)
                     assert trio.current_time() - begun < 0.1
 
-    async def test_errors_distinguish_sent_from_unsent_calls(self, virtual_time: None) -> None:
+    async def test_errors_distinguish_sent_from_unsent_calls(self) -> None:
         async with running_tallies() as cluster:
             with trio.fail_after(60):
                 leader, _ = await leader_and_others(cluster)
@@ -520,7 +512,7 @@ class TestTheEnd:
                         await trio.sleep(1)
                         await leader.up.remove_group(1, force=True)
 
-    async def test_calls_fail_when_the_replica_is_removed(self, virtual_time: None) -> None:
+    async def test_calls_fail_when_the_replica_is_removed(self) -> None:
         async with running_tallies(nodes=4) as cluster:
             with trio.fail_after(120):
                 leader, (node, *_) = await leader_and_others(cluster)
@@ -545,9 +537,7 @@ class TestTheEnd:
                 await eventually(lambda: node.group().status().is_removed)
                 assert tally(leader).commands == ["x"]
 
-    async def test_calls_fail_on_a_learner_that_missed_its_removal(
-        self, virtual_time: None
-    ) -> None:
+    async def test_calls_fail_on_a_learner_that_missed_its_removal(self) -> None:
         async with running_tallies(nodes=4) as cluster:
             with trio.fail_after(120):
                 leader, (node, *_) = await leader_and_others(cluster)
@@ -567,7 +557,7 @@ class TestTheEnd:
                 ):
                     await tally(node).put("y")
 
-    async def test_a_clean_shutdown_fails_all_pending_calls(self, virtual_time: None) -> None:
+    async def test_a_clean_shutdown_fails_all_pending_calls(self) -> None:
         async with running_tallies() as cluster:
             with trio.fail_after(60):
                 _, (node, *_) = await leader_and_others(cluster)
@@ -579,4 +569,4 @@ class TestTheEnd:
                         for _ in range(20):
                             nursery.start_soon(call, partial(tally(node).put, "y"))
                         await trio.sleep(1)
-                        await cluster.quit(node.node_id)
+                        await cluster.quit(node.node_id, crash=True)

@@ -27,7 +27,7 @@ async def miss_writes(cluster: Cluster) -> None:
         if (leader := await cluster.leader(group_id)).node_id != 1:
             await leader.group(group_id).transfer_leadership(1)
         await cluster.settle(group_id)
-    await cluster.stop(3)
+    await cluster.stop(3, crash=True)
     async with trio.open_nursery() as nursery:
         for group_id in [*cluster.group_ids] * APPENDS:
             nursery.start_soon(cluster.nodes[1].group(group_id).propose, COMMAND)
@@ -35,7 +35,7 @@ async def miss_writes(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("groups", [1, 6])
 async def test_few_loads_are_large_at_a_time_and_no_group_waits_for_another(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch, groups: int
+    monkeypatch: pytest.MonkeyPatch, groups: int
 ) -> None:
     read, loads, running, most = GroupLog.read, Counter[int](), Counter[bool](), Counter[bool]()
 
@@ -64,7 +64,7 @@ async def test_few_loads_are_large_at_a_time_and_no_group_waits_for_another(
 
 
 async def test_a_follower_gains_on_writers_that_never_pause(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Without delays, the clock stands still and both rates are per pass of the event loop."""
     config = GroupConfig(append_bytes_max=4096, log_memory_bytes_max=1 << 16)
@@ -86,7 +86,7 @@ async def test_a_follower_gains_on_writers_that_never_pause(
             driver = driver_of(group)
             await cluster.settle()
             cluster.network.set_delay(0, 0)
-            await cluster.stop(victim)
+            await cluster.stop(victim, crash=True)
 
             async def write(count: int) -> None:
                 for _ in range(count):

@@ -99,6 +99,7 @@ async def leader_of_three() -> AsyncIterator[RaftGroup]:
         yield leader
 
 
+@pytest.mark.real
 async def test_most_frames_cross_both_channels_with_500_calls_in_flight(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -85,6 +85,7 @@ async def node(
             yield manager.bound_addresses[0]
 
 
+@pytest.mark.real
 async def test_a_client_can_read_by_default_and_needs_rights_for_more(mint: Mint) -> None:
     async with node(mint.make(1)) as address:
         async with connect_node(address, tls=mint.make("new")) as new:
@@ -103,6 +104,7 @@ async def test_a_client_can_read_by_default_and_needs_rights_for_more(mint: Mint
                 await lost.call("status")
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     "case, kind, text",
     [
@@ -129,6 +131,7 @@ async def test_invalid_clients_are_rejected_with_the_reason(
         assert refused.value.kind == kind
 
 
+@pytest.mark.real
 async def test_command_and_query_rights_are_independent(mint: Mint) -> None:
     async with node(mint.make(1)) as address:
         for name, may_write, may_read in ("writer", True, False), ("reader", False, True):
@@ -154,6 +157,7 @@ async def test_an_expired_certificate_is_not_even_sent(mint: Mint) -> None:
             pass
 
 
+@pytest.mark.real
 async def test_a_client_takes_no_part_in_consensus(mint: Mint) -> None:
     """This holds even if the client's name looks like a node id."""
     async with node(mint.make(1)) as address:
@@ -164,6 +168,7 @@ async def test_a_client_takes_no_part_in_consensus(mint: Mint) -> None:
         assert refused.value.kind == "wrong-node"
 
 
+@pytest.mark.real
 async def test_a_client_rejects_a_server_that_impersonates_a_node(mint: Mint) -> None:
     class Impostor:
         """Claims to be node 1, but has a client certificate."""
@@ -185,6 +190,7 @@ async def test_a_client_rejects_a_server_that_impersonates_a_node(mint: Mint) ->
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.real
 async def test_a_client_detects_a_node_without_tls(mint: Mint) -> None:
     async with node(None) as address:
         with pytest.raises(TransportError, match="it may accept only plaintext") as refused:
@@ -199,6 +205,7 @@ async def test_plaintext_to_a_remote_host_is_rejected_by_default() -> None:
             pass
 
 
+@pytest.mark.real
 async def test_the_cli_presents_its_certificate(mint: Mint) -> None:
     async with node(mint.make(1)) as address:
 

@@ -131,7 +131,7 @@ async def test_node_time_is_whole_milliseconds_of_trio_time(
     assert clock.now() == start + 1250
 
 
-async def test_sleeping_until_a_moment_reaches_it(virtual_time: None) -> None:
+async def test_sleeping_until_a_moment_reaches_it() -> None:
     clock = NodeClock()
     for ahead in (1, 7, 100, 999):
         moment = clock.now() + ahead

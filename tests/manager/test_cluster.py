@@ -24,9 +24,7 @@ from trioraft.manager._router import Router
 from .cluster import Cluster, Journal, SimNode, eventually, propose_until_done, running_cluster
 
 
-async def test_a_proposal_on_any_node_is_applied_everywhere_and_returns_its_result(
-    virtual_time: None,
-) -> None:
+async def test_a_proposal_on_any_node_is_applied_everywhere_and_returns_its_result() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(30):
             for node in cluster.nodes.values():
@@ -39,9 +37,7 @@ async def test_a_proposal_on_any_node_is_applied_everywhere_and_returns_its_resu
             assert await cluster.settle() == [{"from": 1}, {"from": 2}, {"from": 3}]
 
 
-async def test_declared_errors_reach_callers_on_any_node_and_stop_no_replica(
-    virtual_time: None,
-) -> None:
+async def test_declared_errors_reach_callers_on_any_node_and_stop_no_replica() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(30):
             await cluster.leader()
@@ -53,9 +49,7 @@ async def test_declared_errors_reach_callers_on_any_node_and_stop_no_replica(
             assert await cluster.nodes[1].group().propose("fine") == 1
 
 
-async def test_MG_12_a_failing_machine_stops_its_group_and_no_other(
-    virtual_time: None,
-) -> None:
+async def test_MG_12_a_failing_machine_stops_its_group_and_no_other() -> None:
     async with running_cluster(groups=2) as cluster:
         with trio.fail_after(60):
             leader = await cluster.leader(1)
@@ -85,9 +79,7 @@ class OnlyOnce(Journal):
         return super().apply(command, context)
 
 
-async def test_a_dead_group_on_a_live_node_is_detached_and_another_replica_leads(
-    virtual_time: None,
-) -> None:
+async def test_a_dead_group_on_a_live_node_is_detached_and_another_replica_leads() -> None:
     async with running_cluster(machine=OnlyOnce) as cluster:
         with trio.fail_after(60):
             leader = await cluster.leader()
@@ -101,9 +93,7 @@ async def test_a_dead_group_on_a_live_node_is_detached_and_another_replica_leads
             await propose_until_done(lambda: successor.group().propose("more"))
 
 
-async def test_MG_7_leader_restarts_while_followers_sleep(
-    virtual_time: None,
-) -> None:
+async def test_MG_7_leader_restarts_while_followers_sleep() -> None:
     async with running_cluster(groups=5) as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader()
@@ -119,9 +109,7 @@ async def test_MG_7_leader_restarts_while_followers_sleep(
             assert await cluster.settle() == ["x", "y"]
 
 
-async def test_a_new_leader_is_found_within_five_timeouts_of_a_crash(
-    virtual_time: None,
-) -> None:
+async def test_a_new_leader_is_found_within_five_timeouts_of_a_crash() -> None:
     async with running_cluster(groups=20) as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader()
@@ -135,9 +123,7 @@ async def test_a_new_leader_is_found_within_five_timeouts_of_a_crash(
             assert trio.current_time() - start < 5
 
 
-async def test_PV_1_an_isolated_node_returns_without_a_trace(
-    virtual_time: None,
-) -> None:
+async def test_PV_1_an_isolated_node_returns_without_a_trace() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(600):
             leader = await cluster.leader()
@@ -154,9 +140,7 @@ async def test_PV_1_an_isolated_node_returns_without_a_trace(
             assert await other.group().propose("y") == 2
 
 
-async def test_PV_3_a_deaf_leader_steps_down_and_another_is_elected(
-    virtual_time: None,
-) -> None:
+async def test_PV_3_a_deaf_leader_steps_down_and_another_is_elected() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader()
@@ -170,9 +154,7 @@ async def test_PV_3_a_deaf_leader_steps_down_and_another_is_elected(
             assert trio.current_time() - start <= 5.1, "5 E"
 
 
-async def test_MG_5_an_idle_cluster_sends_only_node_heartbeats(
-    virtual_time: None,
-) -> None:
+async def test_MG_5_an_idle_cluster_sends_only_node_heartbeats() -> None:
     async with running_cluster(groups=50) as cluster:
         with trio.fail_after(120):
             for group_id in cluster.group_ids:
@@ -208,9 +190,7 @@ WORK: dict[str, Callable[[Cluster, SimNode], Awaitable[object]]] = {
 
 
 @pytest.mark.parametrize("work", WORK)
-async def test_MG_3_an_idle_group_serves_requests_immediately(
-    virtual_time: None, work: str
-) -> None:
+async def test_MG_3_an_idle_group_serves_requests_immediately(work: str) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
             await cluster.leader()
@@ -221,9 +201,7 @@ async def test_MG_3_an_idle_group_serves_requests_immediately(
                 assert trio.current_time() - start < 0.1 + 4 * 0.003 + 2 * 0.002
 
 
-async def test_MG_5_a_dead_follower_keeps_no_group_awake_and_is_caught_up_when_it_returns(
-    virtual_time: None,
-) -> None:
+async def test_MG_5_a_dead_follower_keeps_no_group_awake_and_is_caught_up_when_it_returns() -> None:
     async with running_cluster(groups=10) as cluster:
         with trio.fail_after(300):
             leader = await cluster.leader()
@@ -240,9 +218,7 @@ async def test_MG_5_a_dead_follower_keeps_no_group_awake_and_is_caught_up_when_i
                 assert await cluster.settle(group_id) == ["x"]
 
 
-async def test_MG_11_a_flood_for_unknown_groups_creates_nothing(
-    virtual_time: None,
-) -> None:
+async def test_MG_11_a_flood_for_unknown_groups_creates_nothing() -> None:
     from trioraft._types import EntryId, GroupKey, Member
     from trioraft.core import RequestVote
     from trioraft.wire import Envelope
@@ -263,9 +239,7 @@ async def test_MG_11_a_flood_for_unknown_groups_creates_nothing(
             assert set(node.up.groups) == {1}
 
 
-async def test_MG_2_an_election_in_one_group_does_not_change_the_term_of_another(
-    virtual_time: None,
-) -> None:
+async def test_MG_2_an_election_in_one_group_does_not_change_the_term_of_another() -> None:
     async with running_cluster(groups=2) as cluster:
         with trio.fail_after(120):
             one, two = await cluster.leader(1), await cluster.leader(2)
@@ -279,9 +253,7 @@ async def test_MG_2_an_election_in_one_group_does_not_change_the_term_of_another
                 assert two.group(2).status().term == term_two
 
 
-async def test_CL_4_a_cancelled_proposal_leaves_no_waiter_and_may_commit(
-    virtual_time: None,
-) -> None:
+async def test_CL_4_a_cancelled_proposal_leaves_no_waiter_and_may_commit() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
             leader = await cluster.leader()
@@ -292,9 +264,7 @@ async def test_CL_4_a_cancelled_proposal_leaves_no_waiter_and_may_commit(
             assert await cluster.settle() == ["cancelled", "next"]
 
 
-async def test_forwarded_proposals_have_an_unknown_outcome_after_a_leader_crash(
-    virtual_time: None,
-) -> None:
+async def test_forwarded_proposals_have_an_unknown_outcome_after_a_leader_crash() -> None:
     """The outcome of a forward whose leader dies is unknown; no caller hangs."""
     outcomes: list[str] = []
 
@@ -318,9 +288,7 @@ async def test_forwarded_proposals_have_an_unknown_outcome_after_a_leader_crash(
             assert outcomes == ["OutcomeUnknownError"] * 10
 
 
-async def test_fate_resolves_an_unknown_outcome(
-    virtual_time: None,
-) -> None:
+async def test_fate_resolves_an_unknown_outcome() -> None:
     async with running_cluster(sync_seconds=0.05) as cluster:
         with trio.fail_after(60):
             leader = await cluster.leader()
@@ -333,15 +301,13 @@ async def test_fate_resolves_an_unknown_outcome(
             assert await driver_of(group).outcomes.unknown("lost").fate() == "unknown"
 
 
-async def test_a_clean_shutdown_triggers_an_election_without_a_liveness_timeout(
-    virtual_time: None,
-) -> None:
+async def test_a_clean_shutdown_triggers_an_election_without_a_liveness_timeout() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
             leader = await cluster.leader()
             await trio.sleep(3)
             start = trio.current_time()
-            await cluster.quit(leader.node_id)
+            await cluster.quit(leader.node_id, crash=True)
             assert trio.current_time() - start < 0.5, (
                 "the others acknowledge at once that it is gone"
             )
@@ -351,9 +317,7 @@ async def test_a_clean_shutdown_triggers_an_election_without_a_liveness_timeout(
             )
 
 
-async def test_a_stopped_node_fails_all_pending_calls(
-    virtual_time: None,
-) -> None:
+async def test_a_stopped_node_fails_all_pending_calls() -> None:
     errors: list[Exception] = []
 
     async def call(group: trioraft.RaftGroup) -> None:
@@ -371,7 +335,7 @@ async def test_a_stopped_node_fails_all_pending_calls(
                 for _ in range(5):
                     nursery.start_soon(call, group)
                 await trio.sleep(0.01)
-                await cluster.stop(leader.node_id)
+                await cluster.stop(leader.node_id, crash=True)
             assert len(errors) == 5
             assert all(
                 isinstance(
@@ -388,9 +352,7 @@ async def test_a_stopped_node_fails_all_pending_calls(
                 await group.wait_leader()
 
 
-async def test_a_wiped_disk_under_an_old_node_id_is_rejected_on_both_sides(
-    virtual_time: None,
-) -> None:
+async def test_a_wiped_disk_under_an_old_node_id_is_rejected_on_both_sides() -> None:
     from trioraft.storage import SimulatedDisk
 
     async with running_cluster() as cluster:
@@ -413,9 +375,7 @@ async def test_a_wiped_disk_under_an_old_node_id_is_rejected_on_both_sides(
             assert victim.node_id not in {p for p, s in leader.up.status().peers.items() if s.live}
 
 
-async def test_add_group_rejects_duplicates_and_invalid_arguments(
-    virtual_time: None,
-) -> None:
+async def test_add_group_rejects_duplicates_and_invalid_arguments() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
             manager = cluster.nodes[1].up
@@ -431,9 +391,7 @@ async def test_add_group_rejects_duplicates_and_invalid_arguments(
                 manager.get_group(2)
 
 
-async def test_a_removed_group_stays_removed_until_a_higher_incarnation(
-    virtual_time: None,
-) -> None:
+async def test_a_removed_group_stays_removed_until_a_higher_incarnation() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
             await cluster.leader()
@@ -452,9 +410,7 @@ async def test_a_removed_group_stays_removed_until_a_higher_incarnation(
             assert await leader.group().propose("new life") == 1
 
 
-async def test_an_exception_in_the_manager_block_propagates_unwrapped(
-    virtual_time: None,
-) -> None:
+async def test_an_exception_in_the_manager_block_propagates_unwrapped() -> None:
     from trioraft import MemoryNetwork, MemoryStorage, MemoryTransport, open_manager
 
     class Mine(Exception):
@@ -470,16 +426,14 @@ async def test_an_exception_in_the_manager_block_propagates_unwrapped(
             raise Mine
 
 
-async def test_a_one_node_group_works_alone(virtual_time: None) -> None:
+async def test_a_one_node_group_works_alone() -> None:
     async with running_cluster(nodes=1) as cluster:
         with trio.fail_after(30):
             leader = await cluster.leader()
             assert await leader.group().propose("x") == 1
 
 
-async def test_an_oversized_command_is_rejected_before_it_is_logged(
-    virtual_time: None,
-) -> None:
+async def test_an_oversized_command_is_rejected_before_it_is_logged() -> None:
     async with running_cluster(group_config=GroupConfig(entry_bytes_max=100)) as cluster:
         with trio.fail_after(30):
             leader = await cluster.leader()
@@ -489,14 +443,12 @@ async def test_an_oversized_command_is_rejected_before_it_is_logged(
             assert leader.group().status().last_index == last
 
 
-async def test_an_election_timeout_below_five_heartbeats_is_rejected(
-    virtual_time: None,
-) -> None:
+async def test_an_election_timeout_below_five_heartbeats_is_rejected() -> None:
     with pytest.raises(trioraft.ConfigError, match="at least 5 times"):
         MultiRaftConfig(heartbeat_interval=0.3, election_timeout=1.0)
 
 
-async def test_events_report_roles_and_liveness(virtual_time: None) -> None:
+async def test_events_report_roles_and_liveness() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
             leader = await cluster.leader()
@@ -515,9 +467,7 @@ class Generous(Journal):
         return b"x" * (65 << 20) if command == "much" else len(self.commands)
 
 
-async def test_an_oversized_result_fails_when_forwarded_but_works_on_the_leader(
-    virtual_time: None,
-) -> None:
+async def test_an_oversized_result_fails_when_forwarded_but_works_on_the_leader() -> None:
     async with running_cluster(machine=Generous) as cluster:
         with trio.fail_after(30):
             leader = await cluster.leader()
@@ -528,9 +478,7 @@ async def test_an_oversized_result_fails_when_forwarded_but_works_on_the_leader(
             assert len(await leader.group().propose("much")) == 65 << 20
 
 
-async def test_an_entry_limit_above_the_frame_limit_is_rejected(
-    virtual_time: None,
-) -> None:
+async def test_an_entry_limit_above_the_frame_limit_is_rejected() -> None:
     from trioraft import MemoryStorage, TcpTransport, open_manager
 
     with trio.fail_after(30):
@@ -544,7 +492,7 @@ async def test_an_entry_limit_above_the_frame_limit_is_rejected(
 
 
 async def test_losing_the_other_connection_fails_no_request(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     routers: dict[int, Router] = {}
     connected = Router.connected
@@ -572,15 +520,13 @@ async def test_losing_the_other_connection_fails_no_request(
     assert answers == [1]
 
 
-async def test_a_restarted_node_gets_responses_to_its_first_requests(
-    virtual_time: None,
-) -> None:
+async def test_a_restarted_node_gets_responses_to_its_first_requests() -> None:
     """The leader may have opened only one of its two connections to that node so far."""
     async with running_cluster() as cluster:
         for count in range(1, 31):
             leader = await cluster.leader()
             restarted = leader.node_id % 3 + 1
-            await cluster.stop(restarted)
+            await cluster.stop(restarted, crash=True)
             await trio.sleep(cluster.rng.uniform(0.1, 2))
             await cluster.start(restarted)
             with trio.fail_after(3):

@@ -60,12 +60,12 @@ def releases(classes):
 async def deploy(cluster, classes, node_id, kind):
     classes[node_id] = kind
     if cluster.nodes[node_id].manager is not None:
-        await cluster.quit(node_id)
+        await cluster.quit(node_id, crash=True)
     await cluster.start(node_id)
 
 
 @pytest.mark.parametrize("old_name", ["Shop", "FormerName"])
-async def test_an_upgrade_is_rejected_while_members_run_older_code(virtual_time, old_name):
+async def test_an_upgrade_is_rejected_while_members_run_older_code(old_name):
     classes = {1: shop(2), 2: shop(1, old_name), 3: shop(1, old_name)}
     with trio.fail_after(60):
         async with releases(classes) as cluster:
@@ -82,7 +82,7 @@ async def test_an_upgrade_is_rejected_while_members_run_older_code(virtual_time,
             assert [node.group().failure for node in cluster.running()] == [None] * 3
 
 
-async def test_a_member_that_is_down_counts_as_it_was_last_seen_and_force_overrides(virtual_time):
+async def test_a_member_that_is_down_counts_as_it_was_last_seen_and_force_overrides():
     classes = {1: shop(2), 2: shop(2), 3: shop(1)}
     with trio.fail_after(60):
         async with releases(classes) as cluster:
@@ -98,7 +98,7 @@ async def test_a_member_that_is_down_counts_as_it_was_last_seen_and_force_overri
             assert await new.upgrade(force=True) == 2
 
 
-async def test_a_member_with_an_unknown_version_does_not_block_an_upgrade(virtual_time):
+async def test_a_member_with_an_unknown_version_does_not_block_an_upgrade():
     classes = {1: shop(2), 2: shop(2), 3: shop(2)}
     with trio.fail_after(60):
         async with releases(classes) as cluster:
@@ -110,7 +110,7 @@ async def test_a_member_with_an_unknown_version_does_not_block_an_upgrade(virtua
             assert await group.machine.upgrade() == 2
 
 
-async def test_clients_are_checked_too(virtual_time):
+async def test_clients_are_checked_too():
     classes = {1: shop(2), 2: shop(2), 3: shop(1)}
     with trio.fail_after(60):
         async with releases(classes) as cluster, connect(cluster) as client:
@@ -126,7 +126,7 @@ async def test_clients_are_checked_too(virtual_time):
             await eventually(lambda: cluster.nodes[3].group().failure is not None)
 
 
-async def test_errors_mention_a_missing_upgrade(virtual_time):
+async def test_errors_mention_a_missing_upgrade():
     classes = dict.fromkeys((1, 2, 3), shop(2))
     with trio.fail_after(60):
         async with releases(classes) as cluster, connect(cluster) as client:
@@ -152,7 +152,7 @@ async def test_errors_mention_a_missing_upgrade(virtual_time):
     ("versions", "expected"), [((3, 3, 3, 2), 2), *slow(((3, 3, 3, 3), 3), ((3, 3, 3, None), 3))]
 )
 async def test_a_new_group_starts_at_the_version_that_all_hosts_of_its_class_have(
-    virtual_time, versions, expected
+    versions, expected
 ):
     def settings(node_id):
         version = versions[node_id - 1]
@@ -171,7 +171,7 @@ async def test_a_new_group_starts_at_the_version_that_all_hosts_of_its_class_hav
             await created.order()
 
 
-async def test_a_lagging_follower_causes_no_false_version_error(virtual_time):
+async def test_a_lagging_follower_causes_no_false_version_error():
     with trio.fail_after(60):
         async with releases(dict.fromkeys((1, 2, 3), shop(2))) as cluster:
             leader = await cluster.leader()
@@ -189,7 +189,7 @@ async def test_a_lagging_follower_causes_no_false_version_error(virtual_time):
             assert leader.group().machine.orders == 0
 
 
-async def test_a_node_with_older_code_cannot_join_an_upgraded_group(virtual_time):
+async def test_a_node_with_older_code_cannot_join_an_upgraded_group():
     classes = {1: shop(2), 2: shop(1)}
     with trio.fail_after(60):
         async with running_cluster(

@@ -82,7 +82,7 @@ async def wait_change(node, value, index):
 
 @pytest.mark.parametrize("wait", [wait_parked, wait_applied, wait_change])
 @pytest.mark.parametrize("is_late", [False, True])
-async def test_every_member_sees_a_write_promptly(virtual_time, wait, is_late):
+async def test_every_member_sees_a_write_promptly(wait, is_late):
     async with led_by_node_1() as cluster:
         for value in range(1, 6):
             index = cluster.nodes[1].group().status().applied_index + 1
@@ -100,7 +100,7 @@ async def test_every_member_sees_a_write_promptly(virtual_time, wait, is_late):
             await trio.sleep(0.127)
 
 
-async def test_a_read_barrier_on_a_learner_does_not_wait_for_a_node_heartbeat(virtual_time):
+async def test_a_read_barrier_on_a_learner_does_not_wait_for_a_node_heartbeat():
     async with led_by_node_1() as cluster:
         for value in range(5):
             await machine(cluster, 1).set(value)
@@ -109,7 +109,7 @@ async def test_a_read_barrier_on_a_learner_does_not_wait_for_a_node_heartbeat(vi
             assert machine(cluster, 4).value == value
 
 
-async def test_only_a_member_with_a_waiter_causes_messages(virtual_time, sent):
+async def test_only_a_member_with_a_waiter_causes_messages(sent):
     async with led_by_node_1() as cluster:
         sent.clear()
         async with trio.open_nursery() as nursery:
@@ -127,7 +127,7 @@ async def test_only_a_member_with_a_waiter_causes_messages(virtual_time, sent):
         assert about_commits(sent) == {}
 
 
-async def test_a_leader_on_an_older_node_gets_no_request(virtual_time, sent):
+async def test_a_leader_on_an_older_node_gets_no_request(sent):
     async with led_by_node_1(leader_level=2) as cluster:
         index = cluster.nodes[1].group().status().applied_index + 1
         sent.clear()

@@ -75,9 +75,7 @@ def test_a_config_of_the_wrong_type_names_the_expected_class(
 
 
 @pytest.mark.parametrize("interval", [0.05, 0.2])
-async def test_heartbeat_interval_sets_the_node_heartbeat_rate(
-    virtual_time: None, interval: float
-) -> None:
+async def test_heartbeat_interval_sets_the_node_heartbeat_rate(interval: float) -> None:
     async with running_cluster(config=MultiRaftConfig(heartbeat_interval=interval)) as cluster:
         with trio.fail_after(60):
             counters = (await cluster.leader()).up.counters
@@ -87,7 +85,7 @@ async def test_heartbeat_interval_sets_the_node_heartbeat_rate(
 
 
 @pytest.mark.parametrize("timeout", [1.0, 5.0])
-async def test_election_timeout_sets_the_failover_time(virtual_time: None, timeout: float) -> None:
+async def test_election_timeout_sets_the_failover_time(timeout: float) -> None:
     async with running_cluster(config=MultiRaftConfig(election_timeout=timeout)) as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader()
@@ -98,9 +96,7 @@ async def test_election_timeout_sets_the_failover_time(virtual_time: None, timeo
             assert 0.8 * timeout <= trio.current_time() - start <= 3 * timeout
 
 
-async def test_forward_timeout_bounds_the_wait_for_an_unresponsive_leader(
-    virtual_time: None,
-) -> None:
+async def test_forward_timeout_bounds_the_wait_for_an_unresponsive_leader() -> None:
     """The disks stall for less than an election timeout, so the leader stays live."""
     config = MultiRaftConfig(election_timeout=20.0, forward_timeout=0.5)
     async with running_cluster(config=config) as cluster:
@@ -116,9 +112,7 @@ async def test_forward_timeout_bounds_the_wait_for_an_unresponsive_leader(
             assert 0.45 <= trio.current_time() - start <= 0.5
 
 
-async def test_forwards_max_bounds_the_proposals_that_wait_for_another_node(
-    virtual_time: None,
-) -> None:
+async def test_forwards_max_bounds_the_proposals_that_wait_for_another_node() -> None:
     async with running_cluster(config=MultiRaftConfig(forwards_max=1)) as cluster:
         with trio.fail_after(60):
             leader = await cluster.leader()
@@ -150,6 +144,7 @@ class Meeting(Journal):
         return super().apply(command, context)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("threads", [1, 4])
 async def test_apply_threads_limits_concurrent_blocking_state_machines(threads: int) -> None:
     """Uses the real clock, because a mock clock does not wait for threads."""
@@ -166,9 +161,7 @@ async def test_apply_threads_limits_concurrent_blocking_state_machines(threads: 
     assert (Meeting.most > 1) == (threads > 1)
 
 
-async def test_shutdown_timeout_bounds_the_wait_for_peers_that_do_not_acknowledge(
-    virtual_time: None,
-) -> None:
+async def test_shutdown_timeout_bounds_the_wait_for_peers_that_do_not_acknowledge() -> None:
     async with running_cluster(
         config=MultiRaftConfig(shutdown_timeout=0.2, election_timeout=20.0)
     ) as cluster:
@@ -178,6 +171,6 @@ async def test_shutdown_timeout_bounds_the_wait_for_peers_that_do_not_acknowledg
             # Drop all messages; the peers still count as live for one election timeout.
             cluster.network.set_loss(1.0)
             start = trio.current_time()
-            await cluster.quit(leader.node_id)
+            await cluster.quit(leader.node_id, crash=True)
             # One timeout for the leadership transfers, and one for announcing the shutdown.
             assert trio.current_time() - start == pytest.approx(0.4, abs=0.01)

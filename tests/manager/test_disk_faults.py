@@ -21,9 +21,7 @@ def fill(node: SimNode) -> None:
     node.disk.capacity = 0
 
 
-async def test_ST_6_a_node_with_a_full_disk_yields_leadership_and_resumes_with_space(
-    virtual_time: None,
-) -> None:
+async def test_ST_6_a_node_with_a_full_disk_yields_leadership_and_resumes_with_space() -> None:
     async with running_cluster(groups=3) as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader(1)
@@ -49,9 +47,7 @@ async def test_ST_6_a_node_with_a_full_disk_yields_leadership_and_resumes_with_s
             assert leader.group().failure is None, "without a restart"
 
 
-async def test_ST_6_acknowledged_writes_survive_a_restart_after_a_full_disk(
-    virtual_time: None,
-) -> None:
+async def test_ST_6_acknowledged_writes_survive_a_restart_after_a_full_disk() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader()
@@ -69,9 +65,7 @@ async def test_ST_6_acknowledged_writes_survive_a_restart_after_a_full_disk(
             assert (await cluster.settle())[0] == "x"
 
 
-async def test_ST_5_a_failed_sync_stops_all_groups_of_the_node_and_peers_see_it(
-    virtual_time: None,
-) -> None:
+async def test_ST_5_a_failed_sync_stops_all_groups_of_the_node_and_peers_see_it() -> None:
     async with running_cluster(groups=3) as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader(1)
@@ -99,9 +93,7 @@ async def test_ST_5_a_failed_sync_stops_all_groups_of_the_node_and_peers_see_it(
             assert (await cluster.settle())[0] == "before"
 
 
-async def test_a_leader_with_a_hung_disk_is_replaced_despite_its_heartbeats(
-    virtual_time: None,
-) -> None:
+async def test_a_leader_with_a_hung_disk_is_replaced_despite_its_heartbeats() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(300):
             leader = await cluster.leader()
@@ -127,6 +119,7 @@ async def test_a_leader_with_a_hung_disk_is_replaced_despite_its_heartbeats(
             assert "after" in commands
 
 
+@pytest.mark.real
 async def test_MG_12_a_slow_machine_in_a_thread_does_not_delay_other_groups(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
@@ -165,9 +158,8 @@ async def test_MG_12_a_slow_machine_in_a_thread_does_not_delay_other_groups(
             gate.set()
 
 
-async def test_removing_a_group_with_corrupt_metadata_requires_its_incarnation(
-    virtual_time: None,
-) -> None:
+@pytest.mark.usefixtures("crashes")
+async def test_removing_a_group_with_corrupt_metadata_requires_its_incarnation() -> None:
     """The caller must name the incarnation. A wrong guess would let the same replica return without
     its vote.
     """
@@ -208,9 +200,7 @@ async def test_removing_a_group_with_corrupt_metadata_requires_its_incarnation(
             await manager.remove_group(8, force=True, incarnation=3)
 
 
-async def test_a_cancelled_removal_can_be_resumed(
-    virtual_time: None,
-) -> None:
+async def test_a_cancelled_removal_can_be_resumed() -> None:
     disk = SimulatedDisk(random.Random(1))
     storage = trioraft.WalStorage(trioraft.StorageConfig(base_dir="/data"), disk=disk.mount())
     transport = trioraft.MemoryTransport(trioraft.MemoryNetwork())

@@ -82,7 +82,7 @@ async def add(cluster: Cluster, count: int = 5) -> None:
 @pytest.mark.parametrize("machine", [Account, BlockingAccount])
 @pytest.mark.parametrize("is_leader", [False, True])
 async def test_an_attribute_set_on_one_node_is_detected_and_repaired(
-    virtual_time: None, nodes: int, machine: Callable[[], Any], is_leader: bool
+    nodes: int, machine: Callable[[], Any], is_leader: bool
 ) -> None:
     async with running_cluster(machine=machine, nodes=nodes) as cluster:
         with trio.fail_after(60):
@@ -113,9 +113,7 @@ async def test_an_attribute_set_on_one_node_is_detected_and_repaired(
 @pytest.mark.parametrize(
     "machine", [Account, pytest.param(BlockingAccount, marks=pytest.mark.slow)]
 )
-async def test_a_nondeterministic_state_machine_is_reported_once_a_minute(
-    virtual_time: None, machine: Any
-) -> None:
+async def test_a_nondeterministic_state_machine_is_reported_once_a_minute(machine: Any) -> None:
     async with running_cluster(machine=machine) as cluster:
         with trio.fail_after(300):
             leader = await cluster.leader()
@@ -131,9 +129,7 @@ async def test_a_nondeterministic_state_machine_is_reported_once_a_minute(
             assert await account_of(cluster, 3).get() == 0
 
 
-async def test_a_mutating_query_is_detected_without_a_later_command(
-    virtual_time: None,
-) -> None:
+async def test_a_mutating_query_is_detected_without_a_later_command() -> None:
     async with running_cluster(machine=Account) as cluster:
         with trio.fail_after(60):
             leader = await cluster.leader()
@@ -144,7 +140,7 @@ async def test_a_mutating_query_is_detected_without_a_later_command(
             assert told(cluster, ReplicaDiffers)[leader.node_id][0].attributes == ("reads",)
 
 
-async def test_an_idle_group_compares_nothing(virtual_time: None) -> None:
+async def test_an_idle_group_compares_nothing() -> None:
     async with running_cluster(machine=Account) as cluster:
         with trio.fail_after(300):
             leader = await cluster.leader()
@@ -162,7 +158,7 @@ async def test_an_idle_group_compares_nothing(virtual_time: None) -> None:
             assert leader.group().status().astray == {}
 
 
-async def test_replicas_are_compared_under_load(virtual_time: None) -> None:
+async def test_replicas_are_compared_under_load() -> None:
     """Each replica must compute its digest at exactly the requested index, under load."""
     async with running_cluster(machine=Account) as cluster:
         with trio.fail_after(60):
@@ -197,9 +193,7 @@ class UpgradedAccount(Account):
 
 
 @pytest.mark.parametrize("upgraded", [1, 2])
-async def test_an_attribute_only_on_upgraded_replicas_is_not_divergence(
-    virtual_time: None, upgraded: int
-) -> None:
+async def test_an_attribute_only_on_upgraded_replicas_is_not_divergence(upgraded: int) -> None:
     kinds = iter([UpgradedAccount] * upgraded + [Account] * 3)
     async with running_cluster(machine=lambda: next(kinds)()) as cluster:  # type: ignore[arg-type]  # noqa: PLW0108  # a new class per call
         with trio.fail_after(60):
@@ -212,9 +206,7 @@ async def test_an_attribute_only_on_upgraded_replicas_is_not_divergence(
             await eventually(lambda: 1 in told(cluster, ReplicaDiffers))
 
 
-async def test_a_rolling_upgrade_is_not_divergence(
-    virtual_time: None,
-) -> None:
+async def test_a_rolling_upgrade_is_not_divergence() -> None:
     kind: type[Account] = Account
     async with running_cluster(machine=lambda: kind()) as cluster:  # type: ignore[arg-type]  # noqa: PLW0108  # late binding
         with trio.fail_after(120):
@@ -238,7 +230,7 @@ async def test_a_rolling_upgrade_is_not_divergence(
             assert told(cluster, ReplicaDiffers)[2][0].attributes == ("limit",)
 
 
-async def test_a_diverged_learner_is_repaired(virtual_time: None) -> None:
+async def test_a_diverged_learner_is_repaired() -> None:
     async with running_cluster(machine=Account, nodes=4, members={1, 2, 3}) as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader()
@@ -287,7 +279,7 @@ class NoDigest(Tables):
     "machine, attributes", [(Tables, ("b",)), (OneDigest, ("state",)), (NoDigest, None)]
 )
 async def test_a_state_machine_that_defines_a_digest_is_compared(
-    virtual_time: None, machine: Any, attributes: Any
+    machine: Any, attributes: Any
 ) -> None:
     async with running_cluster(machine=machine) as cluster:
         with trio.fail_after(60):
@@ -303,9 +295,7 @@ async def test_a_state_machine_that_defines_a_digest_is_compared(
             assert found == ({attributes} if attributes else set())
 
 
-async def test_a_digest_that_raises_is_reported_and_stops_nothing(
-    virtual_time: None,
-) -> None:
+async def test_a_digest_that_raises_is_reported_and_stops_nothing() -> None:
     async with running_cluster(machine=Tables) as cluster:
         with trio.fail_after(60):
             leader = await cluster.leader()
@@ -327,9 +317,7 @@ async def test_a_digest_that_raises_is_reported_and_stops_nothing(
 
 
 @pytest.mark.parametrize("machine", [Account, BlockingAccount])
-async def test_a_replica_is_repaired_under_load_and_applies_each_command_once(
-    virtual_time: None, machine: Any
-) -> None:
+async def test_a_replica_is_repaired_under_load_and_applies_each_command_once(machine: Any) -> None:
     async with running_cluster(machine=machine) as cluster:
         with trio.fail_after(120):
             leader = (await cluster.leader()).node_id
@@ -351,9 +339,7 @@ async def test_a_replica_is_repaired_under_load_and_applies_each_command_once(
             await settle(cluster, done)
 
 
-async def test_a_repaired_replica_restarts_from_the_repaired_state(
-    virtual_time: None,
-) -> None:
+async def test_a_repaired_replica_restarts_from_the_repaired_state() -> None:
     """Restoring its own earlier snapshot and log would bring the divergence back."""
     async with running_cluster(machine=Account) as cluster:
         with trio.fail_after(60):
@@ -369,9 +355,7 @@ async def test_a_repaired_replica_restarts_from_the_repaired_state(
             assert account_of(cluster, other).value == 5
 
 
-async def test_divergence_is_detected_again_after_a_restart(
-    virtual_time: None,
-) -> None:
+async def test_divergence_is_detected_again_after_a_restart() -> None:
     async with running_cluster(machine=Account) as cluster:
         with trio.fail_after(60):
             leader = await cluster.leader()
@@ -388,9 +372,7 @@ async def test_divergence_is_detected_again_after_a_restart(
             await eventually(lambda: not leader.group().status().astray)
 
 
-async def test_a_diverged_leader_transfers_leadership_to_a_healthy_replica(
-    virtual_time: None,
-) -> None:
+async def test_a_diverged_leader_transfers_leadership_to_a_healthy_replica() -> None:
     async with running_cluster(machine=Account, nodes=5) as cluster:
         with trio.fail_after(60):
             leader = (await cluster.leader()).node_id
@@ -403,9 +385,7 @@ async def test_a_diverged_leader_transfers_leadership_to_a_healthy_replica(
             await settle(cluster, 10)
 
 
-async def test_an_unrepairable_replica_serves_no_local_reads_and_does_not_lead(
-    virtual_time: None,
-) -> None:
+async def test_an_unrepairable_replica_serves_no_local_reads_and_does_not_lead() -> None:
     async with running_cluster(machine=Tables) as cluster:  # which has no restore()
         with trio.fail_after(60):
             leader = (await cluster.leader()).node_id
@@ -436,9 +416,7 @@ async def test_an_unrepairable_replica_serves_no_local_reads_and_does_not_lead(
             assert not group.is_leader
 
 
-async def test_a_diverged_replica_leads_only_while_no_other_has_the_full_log(
-    virtual_time: None,
-) -> None:
+async def test_a_diverged_replica_leads_only_while_no_other_has_the_full_log() -> None:
     async with running_cluster(machine=Tables) as cluster:
         with trio.fail_after(120):
             leader = (await cluster.leader()).node_id

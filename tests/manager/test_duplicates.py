@@ -24,7 +24,7 @@ from trioraft.wire import Hello, Origin
 async def connected() -> AsyncIterator[Cluster]:
     with trio.fail_after(200):
         async with running_cluster() as cluster:
-            await cluster.stop(3)
+            await cluster.stop(3, crash=True)
             await cluster.start(3)  # so that an earlier incarnation exists
             await eventually(lambda: sees(cluster, 1, 2, 3) and sees(cluster, 3, 1, 2))
             await cluster.settle()
@@ -71,9 +71,7 @@ def problems(cluster: Cluster, node_id: int) -> dict[str, str]:
         ({"store_id": "ab" * 16}, "wrong-store"),
     ],
 )
-async def test_a_second_process_is_rejected_and_reported(
-    virtual_time: None, copy: dict[str, Any], code: str
-) -> None:
+async def test_a_second_process_is_rejected_and_reported(copy: dict[str, Any], code: str) -> None:
     async with connected() as cluster:
         hello = hello_of_a_copy(cluster, **copy)
         assert await rejection(cluster, hello) == code
@@ -88,22 +86,18 @@ async def test_a_second_process_is_rejected_and_reported(
         assert not problems(cluster, 1)
 
 
-async def test_a_duplicate_does_not_take_over_when_the_original_restarts(
-    virtual_time: None,
-) -> None:
+async def test_a_duplicate_does_not_take_over_when_the_original_restarts() -> None:
     async with connected() as cluster:
         hello = hello_of_a_copy(cluster, later=1)
         assert await rejection(cluster, hello) == "duplicate-node"
-        await cluster.stop(3)
+        await cluster.stop(3, crash=True)
         await trio.sleep(3)
         assert await rejection(cluster, hello) == "duplicate-node"
         await cluster.start(3)
         await eventually(lambda: sees(cluster, 1, 3), seconds=1)
 
 
-async def test_a_copy_of_an_earlier_release_does_not_bar_the_originals_restart(
-    virtual_time: None,
-) -> None:
+async def test_a_copy_of_an_earlier_release_does_not_bar_the_originals_restart() -> None:
     async with connected() as cluster:
         hello = hello_of_a_copy(cluster, later=1, process=0)
         assert await rejection(cluster, hello) == "duplicate-node"
@@ -111,7 +105,7 @@ async def test_a_copy_of_an_earlier_release_does_not_bar_the_originals_restart(
         assert await rejection(cluster, hello) is None
 
 
-async def test_a_restart_after_a_kill_is_not_delayed(virtual_time: None) -> None:
+async def test_a_restart_after_a_kill_is_not_delayed() -> None:
     async with connected() as cluster:
         hello = hello_of_a_copy(cluster, later=1)
         await cluster.crash(3)
@@ -119,7 +113,7 @@ async def test_a_restart_after_a_kill_is_not_delayed(virtual_time: None) -> None
             assert await rejection(cluster, hello) is None
 
 
-async def test_a_restart_after_a_power_cut_waits_one_election_timeout(virtual_time: None) -> None:
+async def test_a_restart_after_a_power_cut_waits_one_election_timeout() -> None:
     async with connected() as cluster:
         cluster.network.set_loss(1, source=3)  # its connections stay open
         began = trio.current_time()
@@ -132,7 +126,7 @@ async def test_a_restart_after_a_power_cut_waits_one_election_timeout(virtual_ti
 @asynccontextmanager
 async def running_copy(cluster: Cluster) -> AsyncIterator[Cluster]:
     """Run a copy of node 3 with a later incarnation, on a host that the peers do not dial."""
-    await cluster.stop(3)
+    await cluster.stop(3, crash=True)
     disk = deepcopy(cluster.nodes[3].disk)
     await cluster.start(3)
     await trio.sleep(3)
@@ -148,7 +142,8 @@ async def running_copy(cluster: Cluster) -> AsyncIterator[Cluster]:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_rejected_copy_says_so_and_rejects_clients(virtual_time: None) -> None:
+@pytest.mark.usefixtures("crashes")
+async def test_a_rejected_copy_says_so_and_rejects_clients() -> None:
     async with connected() as cluster, running_copy(cluster) as other:
         await trio.sleep(40)
         assert "duplicate-node" in problems(cluster, 1)
@@ -166,7 +161,8 @@ async def test_a_rejected_copy_says_so_and_rejects_clients(virtual_time: None) -
         assert not (await copy.service.call(Caller("test"), "status", [], None))["is_well"]
 
 
-async def test_a_rejected_copy_does_not_win_at_a_peer_that_restarts(virtual_time: None) -> None:
+@pytest.mark.usefixtures("crashes")
+async def test_a_rejected_copy_does_not_win_at_a_peer_that_restarts() -> None:
     async with connected() as cluster, running_copy(cluster):
         await cluster.crash(1)
         cluster.network.cut(1, 3)  # so that the copy comes first
@@ -177,13 +173,13 @@ async def test_a_rejected_copy_does_not_win_at_a_peer_that_restarts(virtual_time
         await eventually(lambda: sees(cluster, 1, 3) and sees(cluster, 3, 1), seconds=5)
 
 
-async def test_a_process_that_one_peer_rejects_leaves_the_others(virtual_time: None) -> None:
+async def test_a_process_that_one_peer_rejects_leaves_the_others() -> None:
     async with connected() as cluster:
         cluster.nodes[3].up._parts.router.rejected_by(1, "duplicate-node")
         await trio.sleep(5)
         assert not sees(cluster, 2, 3)
         assert not sees(cluster, 3, 2)
-        await cluster.stop(3)
+        await cluster.stop(3, crash=True)
         await cluster.start(3)
         # The peers report a duplicate for some time after its last attempt, on every node.
         await eventually(
@@ -193,7 +189,7 @@ async def test_a_process_that_one_peer_rejects_leaves_the_others(virtual_time: N
         await eventually(lambda: not problems(cluster, 3), seconds=40)
 
 
-async def test_an_incarnation_that_another_process_has_used_is_stale(virtual_time: None) -> None:
+async def test_an_incarnation_that_another_process_has_used_is_stale() -> None:
     async with connected() as cluster:
         hello = hello_of_a_copy(cluster)
         await cluster.crash(3)

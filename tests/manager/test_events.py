@@ -99,7 +99,7 @@ def test_actionable_events_are_logged_as_warnings_or_errors(
 
 
 async def test_a_flapping_peer_is_logged_twice_a_minute_and_with_its_final_state(
-    virtual_time: None, caplog: pytest.LogCaptureFixture
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO, "trioraft")
     announcer = Announcer(Counters(), clock=trio.current_time)
@@ -120,7 +120,7 @@ async def test_a_flapping_peer_is_logged_twice_a_minute_and_with_its_final_state
 
 
 async def test_a_flapping_peer_that_recovers_leaves_no_stale_final_warning(
-    virtual_time: None, caplog: pytest.LogCaptureFixture
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.WARNING, "trioraft")
     announcer = Announcer(Counters(), clock=trio.current_time)
@@ -134,9 +134,7 @@ async def test_a_flapping_peer_that_recovers_leaves_no_stale_final_warning(
     assert caplog.messages == ["node 2 is no longer live"]
 
 
-async def test_a_rate_limited_event_repeats_while_its_cause_persists(
-    virtual_time: None,
-) -> None:
+async def test_a_rate_limited_event_repeats_while_its_cause_persists() -> None:
     seen = list[float]()
 
     class Watch(Instrument):
@@ -173,7 +171,7 @@ def test_each_counter_is_counted() -> None:
 
 
 async def test_PV_10_a_slow_round_trip_is_logged_and_leadership_is_stable(
-    virtual_time: None, caplog: pytest.LogCaptureFixture
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.WARNING, "trioraft")
     async with running_cluster() as cluster:
@@ -199,7 +197,6 @@ class Slow(Journal):
 
 
 async def test_a_state_machine_that_blocks_the_event_loop_is_named_as_the_cause(
-    virtual_time: None,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -221,7 +218,7 @@ async def test_a_state_machine_that_blocks_the_event_loop_is_named_as_the_cause(
 
 
 async def test_other_code_that_blocks_the_event_loop_is_reported_without_a_group(
-    virtual_time: None, caplog: pytest.LogCaptureFixture
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with running_cluster(nodes=1) as cluster:
         with trio.fail_after(300):
@@ -236,7 +233,7 @@ async def test_other_code_that_blocks_the_event_loop_is_reported_without_a_group
 
 
 async def test_a_stalled_event_loop_is_not_reported_as_a_slow_round_trip(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     watches: list[LoopWatch] = []
 

@@ -16,6 +16,8 @@ from tests.real_node import node
 from trioraft import ConfigError, RpcServerConfig, StorageError, TlsConfig, TransportError
 from trioraft.objects import Counter
 
+pytestmark = pytest.mark.real
+
 FAULTS = ["port", "cluster", "node", "certificate", "locked", "addresses", "clients", "cancelled"]
 
 

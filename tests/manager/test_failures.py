@@ -104,7 +104,7 @@ def jobs(cluster: Cluster, node_id: int) -> Jobs:
 
 @pytest.mark.parametrize("machine", [Jobs, BlockingJobs])
 async def test_a_command_error_reaches_callers_on_all_nodes_and_the_group_continues(
-    virtual_time: None, machine: type[Jobs]
+    machine: type[Jobs],
 ) -> None:
     async with running_cluster(machine=make(machine)) as cluster:
         with trio.fail_after(120):
@@ -140,9 +140,7 @@ async def test_a_command_error_reaches_callers_on_all_nodes_and_the_group_contin
                 await cluster.start()
 
 
-async def test_a_query_error_is_identical_on_all_nodes(
-    virtual_time: None, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_query_error_is_identical_on_all_nodes(caplog: pytest.LogCaptureFixture) -> None:
     async with running_cluster(machine=make(Jobs)) as cluster:
         with trio.fail_after(60):
             told = set()
@@ -157,7 +155,7 @@ async def test_a_query_error_is_identical_on_all_nodes(
 
 
 async def test_the_traceback_is_in_the_log_of_the_leader_once_a_minute(
-    virtual_time: None, caplog: pytest.LogCaptureFixture
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with running_cluster(machine=make(Jobs)) as cluster:
         with trio.fail_after(200):
@@ -183,7 +181,6 @@ async def test_the_traceback_is_in_the_log_of_the_leader_once_a_minute(
 
 @pytest.mark.parametrize("trouble", [out_of_memory, out_of_stack, out_of_space])
 async def test_a_process_local_error_stops_the_replica_even_if_declared(
-    virtual_time: None,
     monkeypatch: pytest.MonkeyPatch,
     trouble: Callable[[], None],
 ) -> None:
@@ -202,7 +199,7 @@ async def test_a_process_local_error_stops_the_replica_even_if_declared(
 
 
 async def test_a_memory_error_stops_the_replica_and_fixed_code_replays_the_command(
-    virtual_time: None, caplog: pytest.LogCaptureFixture
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     class Mended(Jobs):
         @command
@@ -252,9 +249,7 @@ class Careless(Journal):
         return super().apply(command, context)
 
 
-async def test_callers_get_the_cause_of_a_plain_state_machine_failure(
-    virtual_time: None,
-) -> None:
+async def test_callers_get_the_cause_of_a_plain_state_machine_failure() -> None:
     async with running_cluster(machine=Careless) as cluster:
         with trio.fail_after(60):
             leader = await cluster.leader()
@@ -274,7 +269,7 @@ async def test_callers_get_the_cause_of_a_plain_state_machine_failure(
 
 
 async def test_an_error_at_a_deadline_stops_its_group_and_no_other(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with running_cluster(groups=2) as cluster:
         with trio.fail_after(100):

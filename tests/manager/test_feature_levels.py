@@ -68,23 +68,23 @@ async def lead(cluster, node_id):
 
 
 @pytest.mark.parametrize("count", [1, 3])
-async def test_the_first_command_of_a_new_group_has_the_newest_level(virtual_time, count, seed):
+async def test_the_first_command_of_a_new_group_has_the_newest_level(count, seed):
     async with nodes(nodes=count, new=range(1, count + 1), seed=seed) as cluster:
         assert await machine(cluster, 1).note() == FEATURE_LEVEL
 
 
-async def test_the_log_of_a_plain_state_machine_gets_no_level_entry(virtual_time):
+async def test_the_log_of_a_plain_state_machine_gets_no_level_entry():
     async with nodes(new=[1, 2, 3], machine=Journal) as cluster:
         group = (await cluster.leader()).group()
         await group.propose("first")
         assert (group.machine.indexes, levels(cluster)) == ([2], {0})
 
 
-async def test_an_idle_group_rises_with_its_last_node_and_replays_as_before(virtual_time):
+async def test_an_idle_group_rises_with_its_last_node_and_replays_as_before():
     async with nodes(new=[1, 2], old=[3]) as cluster:
         await lead(cluster, 1)
         assert await machine(cluster, 2).note() == 0
-        await cluster.quit(3)
+        await cluster.quit(3, crash=True)
         assert await machine(cluster, 2).note() == 0, "a node that is down may come back as it was"
         await cluster.start(3)
         await eventually(lambda: levels(cluster) == {FEATURE_LEVEL})
@@ -96,25 +96,25 @@ async def test_an_idle_group_rises_with_its_last_node_and_replays_as_before(virt
             assert node.group().machine.seen == [0, 0, FEATURE_LEVEL]
 
 
-async def test_a_member_that_never_connected_holds_the_level_back(virtual_time):
+async def test_a_member_that_never_connected_holds_the_level_back():
     async with nodes(new=[1, 2]) as cluster:
         assert await machine(cluster, 1).note() == 0
 
 
-async def test_a_learner_holds_the_level_back_until_it_is_removed(virtual_time):
+async def test_a_learner_holds_the_level_back_until_it_is_removed():
     async with nodes(nodes=4, members=[1, 2, 3], new=[1, 2], old=[3, 4]) as cluster:
         await cluster.join(4)
         await lead(cluster, 1)
         group = cluster.nodes[1].group()
         await group.read_barrier()
         await group.change_membership(voters=[1, 2], learners=[4])
-        await cluster.quit(3)
+        await cluster.quit(3, crash=True)
         assert await machine(cluster, 1).note() == 0
         await group.change_membership(voters=[1, 2])
         await eventually(lambda: group.status().feature_level == FEATURE_LEVEL)
 
 
-async def test_a_node_that_is_being_added_holds_the_level_back(virtual_time):
+async def test_a_node_that_is_being_added_holds_the_level_back():
     async with nodes(nodes=3, members=[1, 2], new=[1], old=[2, 3]) as cluster:
         await cluster.join(3)
         await lead(cluster, 1)
@@ -137,7 +137,7 @@ async def test_a_node_that_is_being_added_holds_the_level_back(virtual_time):
         assert await machine(cluster, 1).note() == 0
 
 
-async def test_snapshots_carry_the_level(virtual_time):
+async def test_snapshots_carry_the_level():
     config = GroupConfig(snapshot_entries=5, keep_entries=0)
     async with nodes(nodes=4, members=[1, 2, 3], new=[1, 2, 3, 4], group_config=config) as cluster:
         await machine(cluster, 1).note()
@@ -153,7 +153,7 @@ async def test_snapshots_carry_the_level(virtual_time):
 
 
 @pytest.mark.parametrize("asked", [1, 2])
-async def test_an_older_node_cannot_join(virtual_time, asked):
+async def test_an_older_node_cannot_join(asked):
     async with nodes(nodes=4, members=[1, 2, 3], new=[1, 2, 3], old=[4]) as cluster:
         await machine(cluster, 1).note()
         await lead(cluster, 1)
@@ -164,7 +164,7 @@ async def test_an_older_node_cannot_join(virtual_time, asked):
         assert not cluster.nodes[1].group().status().learners
 
 
-async def test_an_older_node_that_starts_late_gets_nothing_and_never_votes(virtual_time):
+async def test_an_older_node_that_starts_late_gets_nothing_and_never_votes():
     async with nodes(nodes=2, members=[1], new=[1]) as cluster:
         await machine(cluster, 1).note()
         group = cluster.nodes[1].group()
@@ -183,24 +183,24 @@ async def test_an_older_node_that_starts_late_gets_nothing_and_never_votes(virtu
         assert "upgrade trioraft there" in driver_of(group).describe_problem(
             driver_of(group).find_problem()
         )
-        await cluster.quit(2)
+        await cluster.quit(2, crash=True)
         await cluster.start(2)
         await eventually(lambda: group.status().match[2] > 0)
         await group.change_membership(voters=[1, 2])
 
 
-async def test_a_method_of_a_higher_level_is_rejected_until_the_group_has_it(virtual_time):
+async def test_a_method_of_a_higher_level_is_rejected_until_the_group_has_it():
     async with nodes(new=[1, 2], old=[3]) as cluster, connect(cluster) as client:
         for caller in (machine(cluster, 1), client.open(1, Levels)):
             with pytest.raises(VersionError, match="needs feature level 1.*Nothing is in the log"):
                 await caller.added()
-        await cluster.quit(3)
+        await cluster.quit(3, crash=True)
         await cluster.start(3)
         for caller in (machine(cluster, 3), client.open(1, Levels)):
             assert await caller.added() == "library"
 
 
-async def test_a_subclass_may_reuse_the_name_of_an_added_method(virtual_time):
+async def test_a_subclass_may_reuse_the_name_of_an_added_method():
     class Own(Levels):
         @command
         def added(self, text):
@@ -210,7 +210,7 @@ async def test_a_subclass_may_reuse_the_name_of_an_added_method(virtual_time):
         assert await machine(cluster, 1).added("own") == "own"
 
 
-async def test_status_shows_the_software_of_each_node_and_warns_of_differences(virtual_time):
+async def test_status_shows_the_software_of_each_node_and_warns_of_differences():
     async with nodes(new=[1], old=[3]) as cluster:
         with (
             patch("sqlite3.sqlite_version_info", (3, 99, 1)),
@@ -226,7 +226,7 @@ async def test_status_shows_the_software_of_each_node_and_warns_of_differences(v
         assert "3.98.2 on node 2" in texts["python-versions"]
 
 
-async def test_an_added_method_does_not_hide_that_of_a_mixin(virtual_time):
+async def test_an_added_method_does_not_hide_that_of_a_mixin():
     class Mixin(Replicated):
         @command
         def set_quota(self, text):
@@ -246,7 +246,7 @@ async def test_an_added_method_does_not_hide_that_of_a_mixin(virtual_time):
         assert "of the 50 bytes" in cluster.nodes[1].group().status().warnings[0]
 
 
-async def test_a_migration_waits_for_level_1(virtual_time):
+async def test_a_migration_waits_for_level_1():
     class Migrating(Levels):
         @migration(version=2)
         def _forget(self):

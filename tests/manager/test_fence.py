@@ -35,7 +35,7 @@ async def lose_disks(cluster: Cluster, *node_ids: int) -> None:
     await cluster.start(*node_ids)
 
 
-async def test_two_empty_nodes_form_no_cluster(virtual_time: None) -> None:
+async def test_two_empty_nodes_form_no_cluster() -> None:
     async with placing(3) as cluster:
         await cluster.nodes[1].up.create_group("jobs", Jobs)
         await lose_disks(cluster, 2, 3)
@@ -71,12 +71,10 @@ async def test_two_empty_nodes_form_no_cluster(virtual_time: None) -> None:
         assert not fenced(cluster)
 
 
-async def test_a_cluster_that_began_without_the_survivor_is_fenced_when_it_returns(
-    virtual_time: None,
-) -> None:
+async def test_a_cluster_that_began_without_the_survivor_is_fenced_when_it_returns() -> None:
     async with placing(3) as cluster:
         await cluster.nodes[1].up.create_group("jobs", Jobs)
-        await cluster.stop(1)
+        await cluster.stop(1, crash=True)
         await lose_disks(cluster, 2, 3)
         group = await cluster.nodes[2].up.create_group("other", Jobs, replicas=2)
         assert not fenced(cluster)  # they look like two of three new nodes
@@ -87,7 +85,7 @@ async def test_a_cluster_that_began_without_the_survivor_is_fenced_when_it_retur
         assert group.id in cluster.nodes[2].up.group_ids
 
 
-async def test_the_printed_steps_bring_back_a_node_and_clients_avoid_it(virtual_time: None) -> None:
+async def test_the_printed_steps_bring_back_a_node_and_clients_avoid_it() -> None:
     async with placing(3) as cluster:
         one = cluster.nodes[1].up
         await one.create_group("jobs", Jobs)
@@ -115,9 +113,7 @@ async def test_the_printed_steps_bring_back_a_node_and_clients_avoid_it(virtual_
         assert why_not_ready(cluster.nodes[3].up) is None
 
 
-async def test_a_disk_of_an_earlier_cluster_does_not_stop_the_present_one(
-    virtual_time: None,
-) -> None:
+async def test_a_disk_of_an_earlier_cluster_does_not_stop_the_present_one() -> None:
     async with placing(3) as cluster:
         await cluster.nodes[1].up.create_group("jobs", Jobs)
         stale = [await replace_disk(cluster, node_id) for node_id in (1, 2, 3)][-1]
@@ -130,14 +126,14 @@ async def test_a_disk_of_an_earlier_cluster_does_not_stop_the_present_one(
         assert fenced(cluster) == [3]
         assert why_not_ready(cluster.nodes[1].up) is None
         assert "Node 3 knows it with another disk" in problems(cluster, 1)["disputed"]
-        await cluster.stop(3)
+        await cluster.stop(3, crash=True)
         await trio.sleep(31)
         assert "disputed" not in problems(cluster, 1)
 
 
 @pytest.mark.parametrize(("has_groups", "expected"), [(True, [3]), (False, [1, 2, 3])])
 async def test_other_voters_fence_the_side_without_groups(
-    virtual_time: None, has_groups: bool, expected: list[int]
+    has_groups: bool, expected: list[int]
 ) -> None:
     async with placing(3, started=[1, 2], placement=with_voters({3: [2, 3]})) as cluster:
         await settle(cluster)
@@ -149,7 +145,7 @@ async def test_other_voters_fence_the_side_without_groups(
         assert "other initial voters" in problems(cluster, 3)["fenced"]
 
 
-async def test_an_empty_node_that_is_not_an_initial_voter_is_not_ready(virtual_time: None) -> None:
+async def test_an_empty_node_that_is_not_an_initial_voter_is_not_ready() -> None:
     async with placing(4) as cluster:
         await settle(cluster)
         await lose_disks(cluster, 4)
@@ -157,9 +153,7 @@ async def test_an_empty_node_that_is_not_an_initial_voter_is_not_ready(virtual_t
         assert "`trioraft forget-store 4`" in (why_not_ready(cluster.nodes[4].up) or "")
 
 
-async def test_a_first_node_that_lists_no_peers_is_fenced_by_those_that_dial_it(
-    virtual_time: None,
-) -> None:
+async def test_a_first_node_that_lists_no_peers_is_fenced_by_those_that_dial_it() -> None:
     async with placing(3, placement=with_voters(dict.fromkeys((1, 2, 3), (1,)))) as cluster:
         await cluster.nodes[1].up.create_group("jobs", Jobs)
         cluster.addresses[1] = {1: address_of(1)}
@@ -169,7 +163,7 @@ async def test_a_first_node_that_lists_no_peers_is_fenced_by_those_that_dial_it(
         assert "--join" in problems(cluster, 2)["lost-disk"]
 
 
-async def test_two_empty_nodes_elect_no_leader_of_a_numbered_group(virtual_time: None) -> None:
+async def test_two_empty_nodes_elect_no_leader_of_a_numbered_group() -> None:
     with trio.fail_after(100):
         async with running_cluster() as cluster:
             await eventually(lambda: sees(cluster, 1, 2, 3))
@@ -181,13 +175,11 @@ async def test_two_empty_nodes_elect_no_leader_of_a_numbered_group(virtual_time:
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_numbered_groups_that_began_without_the_survivor_are_fenced(
-    virtual_time: None, restarts: bool
-) -> None:
+async def test_numbered_groups_that_began_without_the_survivor_are_fenced(restarts: bool) -> None:
     with trio.fail_after(100):
         async with running_cluster() as cluster:
             await eventually(lambda: sees(cluster, 1, 2, 3))
-            await cluster.stop(1)
+            await cluster.stop(1, crash=True)
             await lose_disks(cluster, 2, 3)
             await cluster.leader()
             if restarts:
@@ -199,9 +191,7 @@ async def test_numbered_groups_that_began_without_the_survivor_are_fenced(
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_a_disk_of_an_earlier_cluster_does_not_stop_numbered_groups(
-    virtual_time: None, restarts: bool
-) -> None:
+async def test_a_disk_of_an_earlier_cluster_does_not_stop_numbered_groups(restarts: bool) -> None:
     with trio.fail_after(100):
         async with running_cluster() as cluster:
             await cluster.leader()
@@ -223,9 +213,7 @@ async def test_a_disk_of_an_earlier_cluster_does_not_stop_numbered_groups(
             assert not {1, 2} & {*fenced(cluster)}
 
 
-async def test_a_replaced_node_is_not_fenced_for_a_numbered_group_that_it_adds(
-    virtual_time: None,
-) -> None:
+async def test_a_replaced_node_is_not_fenced_for_a_numbered_group_that_it_adds() -> None:
     with trio.fail_after(100):
         async with running_cluster() as cluster:
             await eventually(lambda: sees(cluster, 1, 2, 3) and sees(cluster, 2, 1, 3))
@@ -247,9 +235,7 @@ async def test_a_replaced_node_is_not_fenced_for_a_numbered_group_that_it_adds(
             assert "disputed" in problems(cluster, 3)
 
 
-async def test_a_survivor_that_is_not_an_initial_voter_fences_a_cluster_with_groups(
-    virtual_time: None,
-) -> None:
+async def test_a_survivor_that_is_not_an_initial_voter_fences_a_cluster_with_groups() -> None:
     async with placing(4) as cluster:
         await settle(cluster)
         await cluster.crash(4)
@@ -260,7 +246,7 @@ async def test_a_survivor_that_is_not_an_initial_voter_fences_a_cluster_with_gro
         assert fenced(cluster) == [1, 2, 3]
 
 
-async def test_a_first_node_is_fenced_although_it_has_created_a_group(virtual_time: None) -> None:
+async def test_a_first_node_is_fenced_although_it_has_created_a_group() -> None:
     async with placing(3, placement=with_voters(dict.fromkeys((1, 2, 3), (1,)))) as cluster:
         await settle(cluster)
         await cluster.crash(2, 3)
@@ -272,7 +258,7 @@ async def test_a_first_node_is_fenced_although_it_has_created_a_group(virtual_ti
         assert fenced(cluster) == [1]
 
 
-async def test_one_unlisted_node_of_an_earlier_cluster_fences_nothing(virtual_time: None) -> None:
+async def test_one_unlisted_node_of_an_earlier_cluster_fences_nothing() -> None:
     async with placing(4) as cluster:
         await settle(cluster)
         await cluster.crash(4)
@@ -286,9 +272,7 @@ async def test_one_unlisted_node_of_an_earlier_cluster_fences_nothing(virtual_ti
         assert "Node 4 knows it with another disk" in problems(cluster, 1)["disputed"]
 
 
-async def test_a_replaced_node_returns_although_an_objecting_peer_is_down(
-    virtual_time: None,
-) -> None:
+async def test_a_replaced_node_returns_although_an_objecting_peer_is_down() -> None:
     async with placing(5) as cluster:
         one = cluster.nodes[1].up
         await settle(cluster)
@@ -304,7 +288,7 @@ async def test_a_replaced_node_returns_although_an_objecting_peer_is_down(
         await eventually(lambda: why_not_ready(cluster.nodes[3].up) is None, seconds=60)
 
 
-async def test_a_later_directory_objects_and_an_earlier_one_does_not(virtual_time: None) -> None:
+async def test_a_later_directory_objects_and_an_earlier_one_does_not() -> None:
     async with placing(3) as cluster:
         await cluster.nodes[1].up.create_group("jobs", Jobs)
         await cluster.crash(2, 3)

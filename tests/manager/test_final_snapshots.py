@@ -19,8 +19,6 @@ from trioraft.objects import Counter, Map
 from trioraft.storage import _disk
 from trioraft.testing import raft_cluster
 
-pytestmark = pytest.mark.usefixtures("final_snapshots")
-
 
 def saved(cluster, node_id=1):
     return [event.group_id for event in cluster.nodes[node_id].events.of(SnapshotSaved)]
@@ -33,7 +31,7 @@ async def attempt(call, *arguments):
 
 @pytest.mark.parametrize("in_thread", [False, True])
 @pytest.mark.parametrize("stop", [Cluster.quit, Cluster.stop])
-async def test_a_deploy_replays_nothing(virtual_time, stop, in_thread):
+async def test_a_deploy_replays_nothing(stop, in_thread):
     code = Code()
     kind = account_class(code, in_thread=in_thread)
     async with running_cluster(machine=kind, nodes=1, groups=2) as cluster:
@@ -49,7 +47,7 @@ async def test_a_deploy_replays_nothing(virtual_time, stop, in_thread):
         assert saved(cluster) == []  # there was only an election
 
 
-async def test_the_previous_snapshot_is_removed(virtual_time):
+async def test_the_previous_snapshot_is_removed():
     async with running_cluster(machine=account_class(Code()), nodes=1) as cluster:
         for _ in range(3):
             await account(cluster).receive(1)
@@ -59,7 +57,7 @@ async def test_the_previous_snapshot_is_removed(virtual_time):
         await replayed(cluster, 3)
 
 
-async def test_followers_first_learn_what_is_committed(virtual_time):
+async def test_followers_first_learn_what_is_committed():
     code = Code()
     async with running_cluster(machine=account_class(code)) as cluster:
         leader = await cluster.leader()
@@ -76,7 +74,7 @@ async def test_followers_first_learn_what_is_committed(virtual_time):
         assert code.runs == 0
 
 
-async def test_a_state_machine_is_snapshotted_after_commands_only(virtual_time):
+async def test_a_state_machine_is_snapshotted_after_commands_only():
     async with running_cluster(nodes=1, groups=2) as cluster:
         await cluster.leader(2)
         await cluster.nodes[1].group().propose("a")
@@ -105,14 +103,14 @@ class Stored(Journal):
         (Stored, lambda group: group.propose("a")),
     ],
 )
-async def test_other_groups_are_left_alone(virtual_time, kind, use):
+async def test_other_groups_are_left_alone(kind, use):
     async with running_cluster(machine=kind, nodes=1) as cluster:
         await use((await cluster.leader()).group())
         await cluster.quit(1)
         assert saved(cluster) == []
 
 
-async def test_the_log_is_compacted_as_usual(virtual_time):
+async def test_the_log_is_compacted_as_usual():
     kind, config = account_class(Code()), GroupConfig(keep_entries=5)
     async with running_cluster(machine=kind, nodes=1, group_config=config) as cluster:
         for _ in range(20):
@@ -124,7 +122,7 @@ async def test_the_log_is_compacted_as_usual(virtual_time):
 
 
 @pytest.mark.parametrize("in_thread", [False, True])
-async def test_a_failed_replica_is_not_snapshotted(virtual_time, in_thread):
+async def test_a_failed_replica_is_not_snapshotted(in_thread):
     def fail():
         raise MemoryError
 
@@ -139,7 +137,7 @@ async def test_a_failed_replica_is_not_snapshotted(virtual_time, in_thread):
         assert saved(cluster) == []
 
 
-async def test_a_diverged_replica_is_not_snapshotted(virtual_time):
+async def test_a_diverged_replica_is_not_snapshotted():
     async with running_cluster(machine=account_class(Code()), nodes=1) as cluster:
         await account(cluster).receive(100)
         driver_of(cluster.nodes[1].group()).applier.halt(trioraft.NotLeaderError(None, "diverged"))
@@ -148,7 +146,7 @@ async def test_a_diverged_replica_is_not_snapshotted(virtual_time):
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-async def test_ctrl_c_in_a_command_takes_no_snapshot(virtual_time, nodes):
+async def test_ctrl_c_in_a_command_takes_no_snapshot(nodes):
     """A single node applies in the storage's task, and a leader of three in the transport's."""
 
     def interrupt():
@@ -170,7 +168,7 @@ async def test_ctrl_c_in_a_command_takes_no_snapshot(virtual_time, nodes):
 
 
 @pytest.mark.parametrize("ending", ["returns", "fails"])
-async def test_a_command_that_is_in_its_thread_when_the_group_stops(virtual_time, ending):
+async def test_a_command_that_is_in_its_thread_when_the_group_stops(ending):
     def hook():
         gate.wait()
         if ending == "fails":
@@ -192,7 +190,7 @@ async def test_a_command_that_is_in_its_thread_when_the_group_stops(virtual_time
         assert account(cluster).payments == 2
 
 
-async def test_a_long_walk_that_ends_after_the_group_stops(virtual_time):
+async def test_a_long_walk_that_ends_after_the_group_stops():
     gate = Gate()
     code = Code(hooks={900: gate.wait})
 
@@ -216,7 +214,7 @@ async def test_a_long_walk_that_ends_after_the_group_stops(virtual_time):
         await replayed(cluster, 50_100)
 
 
-async def test_the_groups_with_the_most_to_replay_go_first(virtual_time, caplog):
+async def test_the_groups_with_the_most_to_replay_go_first(caplog):
     config = MultiRaftConfig(shutdown_timeout=1, snapshot_threads=1)
     kind = account_class(Code())
     async with running_cluster(machine=kind, nodes=1, groups=10, config=config) as cluster:
@@ -232,6 +230,7 @@ async def test_the_groups_with_the_most_to_replay_go_first(virtual_time, caplog)
         await eventually(lambda: [balances(cluster, n) for n in (1, 10)] == [[1], [10]])
 
 
+@pytest.mark.real
 async def test_a_hung_disk_does_not_hold_the_stop(tmp_path, monkeypatch):
     """On a real disk, whose operations cannot be cancelled."""
 
@@ -254,7 +253,7 @@ async def test_a_hung_disk_does_not_hold_the_stop(tmp_path, monkeypatch):
         released.set()
 
 
-async def test_a_failing_snapshot_affects_only_its_group(virtual_time):
+async def test_a_failing_snapshot_affects_only_its_group():
     async with running_cluster(machine=account_class(Code()), nodes=1, groups=2) as cluster:
         for group_id in cluster.group_ids:
             await account(cluster, group_id=group_id).receive(1)
@@ -266,6 +265,7 @@ async def test_a_failing_snapshot_affects_only_its_group(virtual_time):
         await replayed(cluster, 1)
 
 
+@pytest.mark.real
 async def test_a_command_that_hangs_in_its_thread_prevents_the_snapshot():
     """In real time, because a thread cannot be abandoned in virtual time."""
 

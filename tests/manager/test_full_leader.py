@@ -17,9 +17,7 @@ ELECTION = MultiRaftConfig().election_timeout
 
 
 @pytest.mark.parametrize("caller", ["leader", "follower", "client"])
-async def test_a_command_is_retried_at_the_next_leader_and_applied_once(
-    virtual_time: None, caller: str
-) -> None:
+async def test_a_command_is_retried_at_the_next_leader_and_applied_once(caller: str) -> None:
     with trio.fail_after(60):
         async with running_cluster(machine=Tally) as cluster, connect(cluster) as client:
             leader, other = await leader_and_other(cluster)
@@ -40,9 +38,7 @@ async def test_a_command_is_retried_at_the_next_leader_and_applied_once(
 
 
 @pytest.mark.parametrize("caller", ["leader", "follower"])
-async def test_a_raw_proposal_has_an_unknown_outcome_at_once_and_is_not_resent(
-    virtual_time: None, caller: str
-) -> None:
+async def test_a_raw_proposal_has_an_unknown_outcome_at_once_and_is_not_resent(caller: str) -> None:
     with trio.fail_after(60):
         async with running_cluster() as cluster:
             leader, other = await leader_and_other(cluster)
@@ -61,9 +57,7 @@ async def test_a_raw_proposal_has_an_unknown_outcome_at_once_and_is_not_resent(
             assert await cluster.settle() == ["before", "in flight", "after"]
 
 
-async def test_a_read_of_an_unwritten_entry_fails_at_once_but_wait_applied_continues(
-    virtual_time: None,
-) -> None:
+async def test_a_read_of_an_unwritten_entry_fails_at_once_but_wait_applied_continues() -> None:
     with trio.fail_after(60):
         async with running_cluster(machine=Shelf) as cluster, trio.open_nursery() as nursery:
             leader, _ = await leader_and_other(cluster)

@@ -28,9 +28,7 @@ class BlockingExiting(Exiting):
 
 
 @pytest.mark.parametrize("machine", [Exiting, BlockingExiting])
-async def test_system_exit_in_a_state_machine_stops_only_its_group(
-    virtual_time: None, machine: type[Journal]
-) -> None:
+async def test_system_exit_in_a_state_machine_stops_only_its_group(machine: type[Journal]) -> None:
     async with running_cluster(machine=machine, groups=2) as cluster:
         with trio.fail_after(60):
             leader, _ = await leader_and_other(cluster)
@@ -41,9 +39,7 @@ async def test_system_exit_in_a_state_machine_stops_only_its_group(
             assert await other.group(2).propose("x") == 1
 
 
-async def test_proposals_overtaken_by_a_snapshot_fail_as_dropped_or_unknown(
-    virtual_time: None,
-) -> None:
+async def test_proposals_overtaken_by_a_snapshot_fail_as_dropped_or_unknown() -> None:
     async with running_cluster(
         group_config=GroupConfig(snapshot_entries=20, keep_entries=2)
     ) as cluster:
@@ -70,9 +66,7 @@ async def test_proposals_overtaken_by_a_snapshot_fail_as_dropped_or_unknown(
             assert kinds == {ProposalDroppedError, OutcomeUnknownError}
 
 
-async def test_a_change_completed_by_another_leader_has_an_unknown_outcome(
-    virtual_time: None,
-) -> None:
+async def test_a_change_completed_by_another_leader_has_an_unknown_outcome() -> None:
     async with running_cluster(nodes=5, members=(1, 2, 3)) as cluster:
         with trio.fail_after(200):
             await cluster.join(4, 5)

@@ -55,9 +55,7 @@ async def leader_and_other(cluster: Cluster) -> tuple[SimNode, SimNode]:
     return leader, other
 
 
-async def test_callers_get_an_error_when_a_step_fails_midway(
-    virtual_time: None,
-) -> None:
+async def test_callers_get_an_error_when_a_step_fails_midway() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
             group = (await cluster.leader()).group()
@@ -72,9 +70,7 @@ async def test_callers_get_an_error_when_a_step_fails_midway(
                 assert isinstance(answer, trioraft.OutcomeUnknownError)
 
 
-async def test_a_failed_write_fails_its_callers_once_with_the_entry_index(
-    virtual_time: None,
-) -> None:
+async def test_a_failed_write_fails_its_callers_once_with_the_entry_index() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
             group = (await cluster.leader()).group()
@@ -91,9 +87,7 @@ async def test_a_failed_write_fails_its_callers_once_with_the_entry_index(
             assert answer.index is not None
 
 
-async def test_waiting_for_a_leader_ends_when_the_group_stops_without_one(
-    virtual_time: None,
-) -> None:
+async def test_waiting_for_a_leader_ends_when_the_group_stops_without_one() -> None:
     async with running_cluster() as cluster, trio.open_nursery() as nursery:
         with trio.fail_after(60):
             await cluster.leader()
@@ -110,7 +104,7 @@ async def test_waiting_for_a_leader_ends_when_the_group_stops_without_one(
 
             nursery.start_soon(wait)
             await trio.sleep(1)
-            await cluster.quit(1)
+            await cluster.quit(1, crash=True)
             await eventually(lambda: bool(errors))
 
 
@@ -137,9 +131,7 @@ class Particular(Journal):
         return super().apply(command, context)
 
 
-async def test_unusual_declared_errors_are_relayed_from_another_node(
-    virtual_time: None,
-) -> None:
+async def test_unusual_declared_errors_are_relayed_from_another_node() -> None:
     async with running_cluster(machine=Particular) as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)
@@ -167,6 +159,7 @@ class Stuck(Journal):
         return super().apply(command, context)
 
 
+@pytest.mark.real
 async def test_MG_12_a_leader_that_fails_during_a_blocking_apply_is_replaced() -> None:
     """Uses the real clock, because a mock clock does not wait for the thread."""
     config = MultiRaftConfig(heartbeat_interval=0.04, election_timeout=0.2, shutdown_timeout=0.1)
@@ -193,6 +186,7 @@ async def test_MG_12_a_leader_that_fails_during_a_blocking_apply_is_replaced() -
         Stuck.gate.set()
 
 
+@pytest.mark.real
 async def test_shutdown_abandons_a_hung_state_machine_thread() -> None:
     Stuck.gate.clear()
     try:
@@ -209,7 +203,7 @@ async def test_shutdown_abandons_a_hung_state_machine_thread() -> None:
                         leader.group().status().commit_index > leader.group().status().applied_index
                     )
                 )
-                await cluster.quit(1)
+                await cluster.quit(1, crash=True)
     finally:
         Stuck.gate.set()
 
@@ -236,9 +230,7 @@ async def test_MG_12_a_group_that_gets_no_thread_stops_alone(
             assert await other.propose("goes on") == 1
 
 
-async def test_a_failed_store_id_write_is_retried(
-    virtual_time: None,
-) -> None:
+async def test_a_failed_store_id_write_is_retried() -> None:
     failures = 0
 
     async def fail_twice(call: DiskCall) -> None:
@@ -260,9 +252,7 @@ async def test_a_failed_store_id_write_is_retried(
             nursery.cancel_scope.cancel()
 
 
-async def test_a_full_disk_at_first_contact_only_delays_it(
-    virtual_time: None,
-) -> None:
+async def test_a_full_disk_at_first_contact_only_delays_it() -> None:
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery)
         with trio.fail_after(100):
@@ -277,9 +267,9 @@ async def test_a_full_disk_at_first_contact_only_delays_it(
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.usefixtures("crashes")
 @pytest.mark.parametrize("seeds", [range(2), *slow(range(2, 8))], ids=str)
 async def test_a_reattached_follower_counts_toward_the_quorum(
-    virtual_time: None,
     seeds: range,
 ) -> None:
     """Its detach was still queued for the next node heartbeat when the leader's attach arrived."""
@@ -304,9 +294,7 @@ async def test_a_reattached_follower_counts_toward_the_quorum(
                 assert leader.group().status().term == term
 
 
-async def test_a_leader_that_stood_still_for_too_long_steps_down_aloud(
-    virtual_time: None,
-) -> None:
+async def test_a_leader_that_stood_still_for_too_long_steps_down_aloud() -> None:
     """After the pause, the leader first receives a stale response. Unless it notifies its
     followers, they keep relying on its node heartbeat and never elect a new leader.
     """
@@ -333,7 +321,7 @@ class ProviderError(Exception):
 
 
 @pytest.mark.parametrize("tasks", [0, 2])
-async def test_a_node_error_reaches_the_user_unwrapped(virtual_time: None, tasks: int) -> None:
+async def test_a_node_error_reaches_the_user_unwrapped(tasks: int) -> None:
     def fail(*_: Any) -> None:
         raise ProviderError
 
@@ -351,9 +339,7 @@ async def test_a_node_error_reaches_the_user_unwrapped(virtual_time: None, tasks
                 await trio.sleep_forever()
 
 
-async def test_add_group_during_shutdown_is_rejected(
-    virtual_time: None,
-) -> None:
+async def test_add_group_during_shutdown_is_rejected() -> None:
     errors: list[Exception] = []
 
     async def add(manager: trioraft.MultiRaftManager) -> None:
@@ -368,14 +354,12 @@ async def test_add_group_during_shutdown_is_rejected(
             node_id = leader.node_id % 3 + 1  # a leader would stop later, after its transfer
             nursery.start_soon(add, cluster.nodes[node_id].up)
             await trio.sleep(0.05)
-            await cluster.quit(node_id)
+            await cluster.quit(node_id, crash=True)
             await eventually(lambda: bool(errors))
             assert isinstance(errors[0], trioraft.GroupStoppedError | trioraft.StorageError)
 
 
-async def test_a_cancelled_wait_for_an_index_leaves_nothing_behind(
-    virtual_time: None,
-) -> None:
+async def test_a_cancelled_wait_for_an_index_leaves_nothing_behind() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
             group = (await cluster.leader()).group()
@@ -396,9 +380,7 @@ def test_MG_11_lines_of_unknown_groups_are_not_remembered(count: int) -> None:
     assert here._received == {}
 
 
-async def test_no_caller_hangs_under_random_stops_and_crashes(
-    virtual_time: None,
-) -> None:
+async def test_no_caller_hangs_under_random_stops_and_crashes() -> None:
     """Nodes stop, crash and restart while callers propose, and no caller hangs."""
     rng = random.Random(3)
     pending = 0
@@ -421,15 +403,14 @@ async def test_no_caller_hangs_under_random_stops_and_crashes(
                         nursery.start_soon(call, node)
                 await trio.sleep(rng.random() * 0.01)
                 victim = rng.choice(cluster.running()).node_id
+                cluster.nodes[victim].crash_at_stop()
                 await rng.choice([cluster.quit, cluster.stop, cluster.crash])(victim)
                 await cluster.start(victim)
                 await cluster.leader()
             await eventually(lambda: pending == 0)
 
 
-async def test_a_storage_in_use_is_rejected_and_its_node_continues(
-    virtual_time: None,
-) -> None:
+async def test_a_storage_in_use_is_rejected_and_its_node_continues() -> None:
     storage, network = MemoryStorage(), MemoryNetwork()
     with trio.fail_after(60):
         async with open_manager(
@@ -446,7 +427,7 @@ async def test_a_storage_in_use_is_rejected_and_its_node_continues(
 
 
 @pytest.mark.parametrize("cluster_id", ["", "x" * 200, "é" * 100, "a\nb", 5, None])
-async def test_an_invalid_cluster_id_is_rejected(virtual_time: None, cluster_id: Any) -> None:
+async def test_an_invalid_cluster_id_is_rejected(cluster_id: Any) -> None:
     with trio.fail_after(30), pytest.raises(trioraft.ConfigError, match="cluster id"):
         async with open_manager(
             node_id=1,
@@ -476,7 +457,7 @@ async def test_an_invalid_cluster_id_is_rejected(virtual_time: None, cluster_id:
     ],
 )
 async def test_invalid_add_group_arguments_are_rejected_before_any_write(
-    virtual_time: None, arguments: dict[str, Any], text: str
+    arguments: dict[str, Any], text: str
 ) -> None:
     storage = MemoryStorage()
     with trio.fail_after(30):
@@ -505,9 +486,7 @@ class SloppyJournal(Journal):
     codec = Sloppy()
 
 
-async def test_a_rejection_is_not_mistaken_for_a_declared_error(
-    virtual_time: None,
-) -> None:
+async def test_a_rejection_is_not_mistaken_for_a_declared_error() -> None:
     async with running_cluster(machine=Carefree) as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)
@@ -517,9 +496,7 @@ async def test_a_rejection_is_not_mistaken_for_a_declared_error(
 
 
 @pytest.mark.parametrize("command", ["text", bytearray(b"x"), None])
-async def test_a_codec_that_returns_no_bytes_fails_only_that_proposal(
-    virtual_time: None, command: Any
-) -> None:
+async def test_a_codec_that_returns_no_bytes_fails_only_that_proposal(command: Any) -> None:
     async with running_cluster(machine=SloppyJournal) as cluster:
         with trio.fail_after(60):
             group = (await cluster.leader()).group()

@@ -20,9 +20,7 @@ async def restart(cluster: Cluster, node: SimNode) -> None:
     await cluster.start(node.node_id)
 
 
-async def test_a_node_joins_through_a_change_requested_on_a_follower(
-    virtual_time: None,
-) -> None:
+async def test_a_node_joins_through_a_change_requested_on_a_follower() -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         with trio.fail_after(120):
             leader, follower = await leader_and_other(cluster)
@@ -42,9 +40,7 @@ async def test_a_node_joins_through_a_change_requested_on_a_follower(
             assert await propose_until_done(lambda: joined.group().propose("with its vote")) == 11
 
 
-async def test_a_node_joins_leaves_and_rejoins_across_restarts(
-    virtual_time: None,
-) -> None:
+async def test_a_node_joins_leaves_and_rejoins_across_restarts() -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         with trio.fail_after(300):
             leader, joined, numbers = await cluster.leader(), cluster.nodes[4], list[Any]()
@@ -70,9 +66,7 @@ async def test_a_node_joins_leaves_and_rejoins_across_restarts(
             assert 4 not in leader.group().status().replicas
 
 
-async def test_add_group_requires_either_members_or_join(
-    virtual_time: None,
-) -> None:
+async def test_add_group_requires_either_members_or_join() -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         with trio.fail_after(60):
             manager = cluster.nodes[4].up
@@ -87,9 +81,7 @@ async def test_add_group_requires_either_members_or_join(
             assert manager.group_ids == []
 
 
-async def test_a_joined_group_cannot_be_reopened_as_bootstrapped(
-    virtual_time: None,
-) -> None:
+async def test_a_joined_group_cannot_be_reopened_as_bootstrapped() -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         with trio.fail_after(60):
             await cluster.join(4)
@@ -105,9 +97,7 @@ async def test_a_joined_group_cannot_be_reopened_as_bootstrapped(
             assert cluster.nodes[1].group().status().voters == {1, 2, 3}
 
 
-async def test_a_joined_replica_that_is_never_added_stays_passive(
-    virtual_time: None,
-) -> None:
+async def test_a_joined_replica_that_is_never_added_stays_passive() -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}, machine=Shelf) as cluster:
         with trio.fail_after(300):
             leader = await cluster.leader()
@@ -149,9 +139,7 @@ def damage(node: SimNode, command: bytes) -> None:
     node.disk.overwrite(path, bytes(data))
 
 
-async def test_a_corrupt_replica_is_replaced_by_a_new_one_on_the_same_node(
-    virtual_time: None,
-) -> None:
+async def test_a_corrupt_replica_is_replaced_by_a_new_one_on_the_same_node() -> None:
     async with running_cluster(groups=2, lazy=True) as cluster:
         with trio.fail_after(300):
             leader, damaged = await leader_and_other(cluster)
@@ -159,7 +147,7 @@ async def test_a_corrupt_replica_is_replaced_by_a_new_one_on_the_same_node(
                 await leader.group().propose(command)
             await cluster.settle()
             before = leader.group().status().replicas[damaged.node_id]
-            await cluster.stop(damaged.node_id)
+            await cluster.stop(damaged.node_id, crash=True)
             damage(damaged, b"the last")
             await cluster.start(damaged.node_id)
             manager = damaged.up
@@ -181,15 +169,13 @@ async def test_a_corrupt_replica_is_replaced_by_a_new_one_on_the_same_node(
             )
 
 
-async def test_a_corrupt_replica_removed_without_its_number_cannot_rejoin(
-    virtual_time: None,
-) -> None:
+async def test_a_corrupt_replica_removed_without_its_number_cannot_rejoin() -> None:
     async with running_cluster(lazy=True) as cluster:
         with trio.fail_after(300):
             leader, damaged = await leader_and_other(cluster)
             await leader.group().propose("the last")
             await cluster.settle()
-            await cluster.stop(damaged.node_id)
+            await cluster.stop(damaged.node_id, crash=True)
             damage(damaged, b"the last")
             await cluster.start(damaged.node_id)
             await damaged.up.remove_group(1, force=True, incarnation=1)

@@ -29,6 +29,8 @@ from trioraft import (
     WalStorage,
 )
 
+pytestmark = pytest.mark.real
+
 MIB = 1 << 20
 RECORDS = 512
 RECORD_BYTES = 64 << 10  # 32 MiB in all

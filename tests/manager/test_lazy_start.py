@@ -24,6 +24,8 @@ from trioraft.storage import SimulatedDisk
 
 from .cluster import Journal, eventually, propose_until_done, running_cluster
 
+pytestmark = pytest.mark.usefixtures("crashes")
+
 
 def node(disk: SimulatedDisk, **options: Any) -> Any:
     return open_manager(
@@ -44,9 +46,7 @@ async def write_groups(disk: SimulatedDisk, *group_ids: int) -> None:
             await group.propose(f"of {group_id}")
 
 
-async def test_startup_creates_no_state_machine_and_opens_no_group(
-    virtual_time: None, seed: int
-) -> None:
+async def test_startup_creates_no_state_machine_and_opens_no_group(seed: int) -> None:
     disk, built = SimulatedDisk(random.Random(seed)), []
 
     def factory(group_id: int) -> StateMachine:
@@ -68,14 +68,14 @@ async def test_startup_creates_no_state_machine_and_opens_no_group(
             assert list(manager.groups) == [8]
 
 
-async def test_a_message_opens_its_group(virtual_time: None, seed: int) -> None:
+async def test_a_message_opens_its_group(seed: int) -> None:
     with trio.fail_after(120):
         async with running_cluster(seed=seed, groups=3, lazy=True) as cluster:
             for group_id in cluster.group_ids:
                 leader = await cluster.leader(group_id)
                 await propose_until_done(lambda g=group_id, n=leader: n.group(g).propose("before"))
             for node_id in cluster.node_ids:
-                await cluster.stop(node_id)
+                await cluster.stop(node_id, crash=True)
             await cluster.start()
             assert all(not node.up.groups for node in cluster.running())
             # A caller on one node is enough: that replica campaigns, and its vote requests open
@@ -86,9 +86,7 @@ async def test_a_message_opens_its_group(virtual_time: None, seed: int) -> None:
             assert [sorted(node.up.groups) for node in cluster.running()] == [[2], [2], [2]]
 
 
-async def test_a_restarted_follower_opens_its_group_when_the_leader_has_entries(
-    virtual_time: None, seed: int
-) -> None:
+async def test_a_restarted_follower_opens_its_group_when_the_leader_has_entries(seed: int) -> None:
     with trio.fail_after(120):
         async with running_cluster(seed=seed, groups=2, lazy=True) as cluster:
             leader = await cluster.leader(1)
@@ -104,7 +102,7 @@ async def test_a_restarted_follower_opens_its_group_when_the_leader_has_entries(
 
 
 async def test_groups_named_in_a_node_heartbeat_are_opened_in_small_batches(
-    virtual_time: None, seed: int, monkeypatch: pytest.MonkeyPatch
+    seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("trioraft.manager._hosting.PORTION_SECONDS", 0.0)
     portions = []
@@ -123,7 +121,7 @@ async def test_groups_named_in_a_node_heartbeat_are_opened_in_small_batches(
                 await cluster.leader(group_id)
                 await cluster.settle(group_id)
             other = cluster.nodes[2]
-            await cluster.stop(2)
+            await cluster.stop(2, crash=True)
             await trio.sleep(5)
             portions.clear()
             await cluster.start(2)
@@ -135,23 +133,23 @@ async def test_groups_named_in_a_node_heartbeat_are_opened_in_small_batches(
                 await cluster.settle(group_id)
 
 
-async def test_a_stopping_node_starts_no_group(virtual_time: None, seed: int) -> None:
+async def test_a_stopping_node_starts_no_group(seed: int) -> None:
     with trio.fail_after(120):
         async with running_cluster(seed=seed, groups=3, lazy=True) as cluster:
             for group_id in cluster.group_ids:
                 await cluster.leader(group_id)
             for node_id in cluster.node_ids:
-                await cluster.stop(node_id)
+                await cluster.stop(node_id, crash=True)
             await cluster.start()
             await cluster.nodes[1].group(1).wait_leader()
             for node_id in cluster.node_ids:
-                await cluster.quit(node_id)
+                await cluster.quit(node_id, crash=True)
             for node in cluster.nodes.values():
                 assert not node.events.of(trioraft.GroupFailed)
                 assert sorted(node.machines) == [1]
 
 
-async def test_without_a_factory_a_group_requires_add_group(virtual_time: None, seed: int) -> None:
+async def test_without_a_factory_a_group_requires_add_group(seed: int) -> None:
     disk = SimulatedDisk(random.Random(seed))
     with trio.fail_after(60):
         await write_groups(disk, 7)
@@ -166,7 +164,7 @@ async def test_without_a_factory_a_group_requires_add_group(virtual_time: None, 
             await manager.add_group(8, Journal(), members={1})
 
 
-async def test_a_failing_factory_affects_only_its_group(virtual_time: None, seed: int) -> None:
+async def test_a_failing_factory_affects_only_its_group(seed: int) -> None:
     disk = SimulatedDisk(random.Random(seed))
 
     def factory(group_id: int) -> StateMachine:
@@ -185,14 +183,12 @@ async def test_a_failing_factory_affects_only_its_group(virtual_time: None, seed
                 manager.get_group(8)
 
 
-async def test_a_group_that_fails_to_open_is_not_retried_on_each_message(
-    virtual_time: None, seed: int
-) -> None:
+async def test_a_group_that_fails_to_open_is_not_retried_on_each_message(seed: int) -> None:
     with trio.fail_after(120):
         async with running_cluster(seed=seed, lazy=True) as cluster:
             leader = await cluster.leader()
             other = next(node for node in cluster.running() if node is not leader)
-            await cluster.stop(other.node_id)
+            await cluster.stop(other.node_id, crash=True)
             tries = []
 
             def broken() -> Journal:
@@ -209,9 +205,7 @@ async def test_a_group_that_fails_to_open_is_not_retried_on_each_message(
                 other.up.get_group(1)
 
 
-async def test_add_group_without_a_state_machine_returns_the_open_group(
-    virtual_time: None, seed: int
-) -> None:
+async def test_add_group_without_a_state_machine_returns_the_open_group(seed: int) -> None:
     disk = SimulatedDisk(random.Random(seed))
     with trio.fail_after(60):
         await write_groups(disk, 7)
@@ -231,7 +225,7 @@ async def test_add_group_without_a_state_machine_returns_the_open_group(
                 await group.propose("x" * 101)
 
 
-async def test_an_unopened_group_can_be_removed_permanently(virtual_time: None, seed: int) -> None:
+async def test_an_unopened_group_can_be_removed_permanently(seed: int) -> None:
     disk = SimulatedDisk(random.Random(seed))
     with trio.fail_after(60):
         await write_groups(disk, 7, 8)

@@ -27,9 +27,7 @@ async def leader_and_other(cluster: Cluster) -> tuple[SimNode, SimNode]:
     return leader, other
 
 
-async def test_a_lease_saves_the_round_trip_until_it_expires(
-    virtual_time: None,
-) -> None:
+async def test_a_lease_saves_the_round_trip_until_it_expires() -> None:
     async with running_cluster(machine=Shelf, group_config=LEASES) as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)
@@ -48,7 +46,7 @@ async def test_a_lease_saves_the_round_trip_until_it_expires(
             )
 
 
-async def test_a_leader_whose_clock_misses_suspension_uses_no_lease(virtual_time, monkeypatch):
+async def test_a_leader_whose_clock_misses_suspension_uses_no_lease(monkeypatch):
     monkeypatch.setattr("trioraft.group._requests.SUSPENSION_CLOCK", None)
     async with running_cluster(machine=Shelf, group_config=LEASES) as cluster:
         with trio.fail_after(60):
@@ -61,7 +59,7 @@ async def test_a_leader_whose_clock_misses_suspension_uses_no_lease(virtual_time
 
 @pytest.mark.parametrize(("percent", "holds"), [(10, True), (50, False)])
 async def test_lease_drift_percent_is_how_much_earlier_a_lease_ends(
-    virtual_time: None, percent: int, holds: bool
+    percent: int, holds: bool
 ) -> None:
     config = GroupConfig(lease_reads=True, lease_drift_percent=percent)
     async with running_cluster(machine=Shelf, group_config=config) as cluster:
@@ -87,9 +85,7 @@ class Stopping(Shelf):
         return answer
 
 
-async def test_a_lease_that_expires_during_a_process_pause_is_not_used(
-    virtual_time: None,
-) -> None:
+async def test_a_lease_that_expires_during_a_process_pause_is_not_used() -> None:
     async with running_cluster(machine=Stopping, group_config=LEASES) as cluster:
         with trio.fail_after(60):
             leader, _ = await leader_and_other(cluster)
@@ -105,7 +101,7 @@ async def test_a_lease_that_expires_during_a_process_pause_is_not_used(
             )
 
 
-async def test_a_lease_ends_with_a_transfer(virtual_time: None) -> None:
+async def test_a_lease_ends_with_a_transfer() -> None:
     async with running_cluster(machine=Shelf, group_config=LEASES) as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)
@@ -123,7 +119,7 @@ async def test_a_lease_ends_with_a_transfer(virtual_time: None) -> None:
 
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in (0, 2, 3))])
-async def test_no_lease_answers_with_what_is_past(virtual_time: None, seed: int) -> None:
+async def test_no_lease_answers_with_what_is_past(seed: int) -> None:
     """Under repeated partitions, a read sees every write that was acknowledged before it began."""
     rng = random.Random(seed)
     async with running_cluster(machine=Shelf, group_config=LEASES, seed=seed) as cluster:

@@ -108,7 +108,7 @@ def act_as_older(monkeypatch: pytest.MonkeyPatch, role: str | None) -> None:
 
 @pytest.mark.parametrize("older", [None, "leader", "follower"])
 async def test_a_follower_that_learns_of_its_leader_from_a_snapshot_can_read(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch, older: str | None
+    monkeypatch: pytest.MonkeyPatch, older: str | None
 ) -> None:
     act_as_older(monkeypatch, older)
     async with running_pair(group_config=GroupConfig(keep_entries=0)) as pair:
@@ -152,7 +152,6 @@ async def test_a_follower_that_learns_of_its_leader_from_a_snapshot_can_read(
 @pytest.mark.parametrize("older", [None, "leader", "follower"])
 @pytest.mark.parametrize("level", ["linearizable", "follower"])
 async def test_a_read_survives_the_loss_of_its_response(
-    virtual_time: None,
     monkeypatch: pytest.MonkeyPatch,
     level: Any,
     older: str | None,
@@ -171,7 +170,7 @@ async def test_a_read_survives_the_loss_of_its_response(
 @pytest.mark.parametrize("in_transit", [False, True])
 @pytest.mark.parametrize("older", [None, "follower"])
 async def test_the_lost_result_of_a_proposal_is_delivered(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch, older: str | None, *, in_transit: bool
+    monkeypatch: pytest.MonkeyPatch, older: str | None, *, in_transit: bool
 ) -> None:
     act_as_older(monkeypatch, older)
     async with running_pair() as pair:
@@ -183,7 +182,7 @@ async def test_the_lost_result_of_a_proposal_is_delivered(
         assert await pair.cluster.settle() == ["first", "once"]
 
 
-async def test_the_lost_result_of_a_membership_change_is_delivered(virtual_time: None) -> None:
+async def test_the_lost_result_of_a_membership_change_is_delivered() -> None:
     async with running_pair() as pair:
         voters = {pair.leader.node_id, 6 - pair.leader.node_id - pair.follower.node_id}
         with trio.fail_after(PROMPT):
@@ -195,7 +194,7 @@ async def test_the_lost_result_of_a_membership_change_is_delivered(virtual_time:
         assert index == pair.leader.group().status().configuration_index
 
 
-async def test_the_lost_result_of_a_transfer_is_delivered(virtual_time: None) -> None:
+async def test_the_lost_result_of_a_transfer_is_delivered() -> None:
     async with running_pair() as pair:
         third = 6 - pair.leader.node_id - pair.follower.node_id
         with trio.fail_after(PROMPT):
@@ -205,7 +204,6 @@ async def test_the_lost_result_of_a_transfer_is_delivered(virtual_time: None) ->
 
 
 async def test_a_proposal_whose_result_an_older_leader_lost_is_not_sent_again(
-    virtual_time: None,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     act_as_older(monkeypatch, "leader")
@@ -217,7 +215,6 @@ async def test_a_proposal_whose_result_an_older_leader_lost_is_not_sent_again(
 
 
 async def test_a_session_repeats_a_command_whose_result_an_older_leader_lost(
-    virtual_time: None,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     act_as_older(monkeypatch, "leader")
@@ -228,9 +225,7 @@ async def test_a_session_repeats_a_command_whose_result_an_older_leader_lost(
         assert await pair.cluster.settle() == ["first", "once"]
 
 
-async def test_a_read_is_sent_again_if_the_request_is_lost_but_a_proposal_is_not(
-    virtual_time: None,
-) -> None:
+async def test_a_read_is_sent_again_if_the_request_is_lost_but_a_proposal_is_not() -> None:
     async with running_pair() as pair:
         leader, follower = pair.leader, pair.follower
         pair.cluster.network.set_delay(0.04, source=follower.node_id, target=leader.node_id)
@@ -247,9 +242,7 @@ async def test_a_read_is_sent_again_if_the_request_is_lost_but_a_proposal_is_not
         assert await pair.cluster.settle() == ["first"]
 
 
-async def test_a_slow_proposal_after_a_reconnection_keeps_its_whole_timeout(
-    virtual_time: None,
-) -> None:
+async def test_a_slow_proposal_after_a_reconnection_keeps_its_whole_timeout() -> None:
     async with running_pair() as pair:
         await pair.losing_response(pair.group.read_barrier)
         await trio.sleep(0.02)
@@ -268,7 +261,7 @@ async def test_a_slow_proposal_after_a_reconnection_keeps_its_whole_timeout(
                 assert await pair.group.propose("slow") == "late"
 
 
-async def test_responses_that_overflow_the_queue_are_delivered(virtual_time: None) -> None:
+async def test_responses_that_overflow_the_queue_are_delivered() -> None:
     async with running_pair(TcpTransportConfig(queue_bytes_max=4096)) as pair:
         sizes: list[int] = []
 
@@ -288,7 +281,6 @@ async def test_responses_that_overflow_the_queue_are_delivered(virtual_time: Non
 
 
 async def test_a_result_that_is_too_large_to_keep_is_reported_as_lost(
-    virtual_time: None,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     act_as_older(monkeypatch, "follower")
@@ -300,7 +292,6 @@ async def test_a_result_that_is_too_large_to_keep_is_reported_as_lost(
 
 
 async def test_requests_that_were_overtaken_by_a_whole_window_get_a_response(
-    virtual_time: None,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(_forwards, "WINDOW", 2)
@@ -334,7 +325,6 @@ async def test_requests_that_were_overtaken_by_a_whole_window_get_a_response(
 
 
 async def test_a_leader_that_has_not_stored_the_id_of_a_new_node_rejects_its_requests(
-    virtual_time: None,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     stores: list[KnownStores] = []
@@ -354,7 +344,7 @@ async def test_a_leader_that_has_not_stored_the_id_of_a_new_node_rejects_its_req
 
 
 @pytest.mark.parametrize("method", ["blob", "zeros"])
-async def test_a_result_that_fits_no_frame_is_not_requested_forever(virtual_time, method):
+async def test_a_result_that_fits_no_frame_is_not_requested_forever(method):
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
             cluster = Cluster(nursery, machine=Plain, group_config=GroupConfig(entry_bytes_max=999))

@@ -68,7 +68,7 @@ async def wait_for_all_leaders(cluster: Cluster) -> None:
 
 @pytest.mark.slow
 async def test_MG_14_a_dead_node_wakes_all_its_groups_without_a_cascade(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """All groups that the dead node led wake up simultaneously on the two surviving nodes."""
     held: set[int] = set()
@@ -124,9 +124,7 @@ async def test_MG_14_a_dead_node_wakes_all_its_groups_without_a_cascade(
             assert [node.up.counters.turns for node in survivors] == turns
 
 
-async def test_votes_of_many_groups_share_frames_and_syncs(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_votes_of_many_groups_share_frames_and_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
     # On a loaded host, the time limit would end a batch after a few steps.
     monkeypatch.setattr(_turn, "ROUND_SECONDS", math.inf)
     async with running_cluster(groups=150) as cluster:
@@ -150,7 +148,7 @@ async def test_votes_of_many_groups_share_frames_and_syncs(
 
 
 async def test_MG_2_only_the_stale_group_in_a_batch_gets_a_higher_term_in_response(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     said: list[tuple[NodeId, Envelope]] = []
     send_vote = MemoryTransport.send_vote
@@ -197,9 +195,7 @@ async def test_MG_2_only_the_stale_group_in_a_batch_gets_a_higher_term_in_respon
 
 
 @pytest.mark.parametrize("seed", [0, *slow(1, 2, 3)])
-async def test_P5_after_faults_every_group_has_a_leader_within_ten_timeouts(
-    virtual_time: None, seed: int
-) -> None:
+async def test_P5_after_faults_every_group_has_a_leader_within_ten_timeouts(seed: int) -> None:
     """Inject one- and two-way partitions, crashes and packet loss, then reconnect a majority."""
     rng = random.Random(seed)
     async with running_cluster(seed=seed, nodes=5, groups=10) as cluster:
@@ -249,7 +245,7 @@ class Loop(trio.abc.Instrument):
 
 @pytest.mark.parametrize("in_order", [False, True])
 async def test_many_groups_are_opened_in_few_passes_of_the_event_loop(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch, in_order: bool
+    monkeypatch: pytest.MonkeyPatch, in_order: bool
 ) -> None:
     """Passes matter because each takes milliseconds while thousands of groups hold elections."""
     loop, count = Loop(), 640
@@ -300,7 +296,8 @@ async def test_many_groups_are_opened_in_few_passes_of_the_event_loop(
             trio.lowlevel.remove_instrument(loop)
 
 
-async def test_idle_groups_have_no_tasks(virtual_time: None) -> None:
+@pytest.mark.usefixtures("crashes")
+async def test_idle_groups_have_no_tasks() -> None:
     async def count(groups: int) -> int:
         async with running_cluster(groups=groups) as cluster:
             with trio.fail_after(600):
@@ -317,7 +314,7 @@ async def test_idle_groups_have_no_tasks(virtual_time: None) -> None:
 
 
 @pytest.mark.slow
-async def test_an_idle_group_holds_few_objects(virtual_time: None) -> None:
+async def test_an_idle_group_holds_few_objects() -> None:
     """The garbage collector blocks the event loop while it traverses these objects."""
 
     async def count(groups: int) -> int:
@@ -333,9 +330,7 @@ async def test_an_idle_group_holds_few_objects(virtual_time: None) -> None:
     assert await count(120) - few < 75 * 100 * 3
 
 
-async def test_a_new_group_leaves_no_sync_point_as_cyclic_garbage(
-    virtual_time: None,
-) -> None:
+async def test_a_new_group_leaves_no_sync_point_as_cyclic_garbage() -> None:
     """The guide recommends `gc.freeze`, which would retain uncollected sync points forever."""
 
     def count() -> int:
@@ -352,7 +347,7 @@ async def test_a_new_group_leaves_no_sync_point_as_cyclic_garbage(
 
 
 async def test_a_leader_steps_down_immediately_when_unresponsive_members_campaign(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The group is on the fast path before and after that step, but a deadline has passed."""
     async with running_cluster(groups=1) as cluster:

@@ -44,9 +44,7 @@ async def applied(node: SimNode, commands: list[Any]) -> None:
     await eventually(lambda: 1 in node.machines and node.machines[1].commands == commands)
 
 
-async def test_a_new_node_catches_up_and_then_votes(
-    virtual_time: None,
-) -> None:
+async def test_a_new_node_catches_up_and_then_votes() -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader()
@@ -69,9 +67,7 @@ async def test_a_new_node_catches_up_and_then_votes(
             )
 
 
-async def test_a_learner_gets_the_log_and_forwards_requests(
-    virtual_time: None,
-) -> None:
+async def test_a_learner_gets_the_log_and_forwards_requests() -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader()
@@ -88,7 +84,7 @@ async def test_a_learner_gets_the_log_and_forwards_requests(
             assert learner.configuration_index == index
 
 
-async def test_a_dead_node_is_replaced(virtual_time: None) -> None:
+async def test_a_dead_node_is_replaced() -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader()
@@ -107,9 +103,7 @@ async def test_a_dead_node_is_replaced(virtual_time: None) -> None:
             await applied(leader, ["before", "after"])
 
 
-async def test_MB_11_an_unreachable_node_stays_a_learner(
-    virtual_time: None,
-) -> None:
+async def test_MB_11_an_unreachable_node_stays_a_learner() -> None:
     """Its vote is never required, so the group continues with the existing voters."""
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         with trio.fail_after(120):
@@ -127,9 +121,7 @@ async def test_MB_11_an_unreachable_node_stays_a_learner(
             assert caught.value.kind == "learner_silent"
 
 
-async def test_a_forwarded_change_reports_the_node_that_it_waits_for(
-    virtual_time: None,
-) -> None:
+async def test_a_forwarded_change_reports_the_node_that_it_waits_for() -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         leader = await cluster.leader()
         follower, _ = (cluster.nodes[node_id] for node_id in {1, 2, 3} - {leader.node_id})
@@ -137,9 +129,7 @@ async def test_a_forwarded_change_reports_the_node_that_it_waits_for(
             await follower.group().change_membership(voters={1, 2, 3, 4})
 
 
-async def test_promotion_lag_max_is_how_far_behind_a_learner_may_vote(
-    virtual_time: None,
-) -> None:
+async def test_promotion_lag_max_is_how_far_behind_a_learner_may_vote() -> None:
     async with running_cluster(
         nodes=4, members={1, 2, 3}, group_config=GroupConfig(promotion_lag_max=5)
     ) as cluster:
@@ -160,9 +150,7 @@ async def test_promotion_lag_max_is_how_far_behind_a_learner_may_vote(
             await change(leader.group(), {1, 2, 3, 4})
 
 
-async def test_a_removed_node_goes_quiet_and_may_be_added_again(
-    virtual_time: None,
-) -> None:
+async def test_a_removed_node_goes_quiet_and_may_be_added_again() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader()
@@ -181,9 +169,7 @@ async def test_a_removed_node_goes_quiet_and_may_be_added_again(
             await propose_until_done(lambda: gone.group().propose("with its vote"))
 
 
-async def test_a_removed_replica_rejoins_empty(
-    virtual_time: None,
-) -> None:
+async def test_a_removed_replica_rejoins_empty() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader()
@@ -207,9 +193,7 @@ async def test_a_removed_replica_rejoins_empty(
             assert gone.group().status().replica > number
 
 
-async def test_MB_4_a_leader_that_removes_itself_hands_over_without_a_timeout(
-    virtual_time: None,
-) -> None:
+async def test_MB_4_a_leader_that_removes_itself_hands_over_without_a_timeout() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader()
@@ -228,9 +212,7 @@ async def test_MB_4_a_leader_that_removes_itself_hands_over_without_a_timeout(
                 await leader.group().propose("z")
 
 
-async def test_no_caller_hangs_on_a_leader_that_removes_itself(
-    virtual_time: None,
-) -> None:
+async def test_no_caller_hangs_on_a_leader_that_removes_itself() -> None:
     """Others may commit its entries that follow the change, but it never learns their outcome."""
     async with running_cluster() as cluster:
         with trio.fail_after(120):
@@ -258,9 +240,7 @@ async def test_no_caller_hangs_on_a_leader_that_removes_itself(
             assert trioraft.OutcomeUnknownError in ends
 
 
-async def test_no_caller_hangs_on_a_removed_replica(
-    virtual_time: None,
-) -> None:
+async def test_no_caller_hangs_on_a_removed_replica() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader()
@@ -272,9 +252,7 @@ async def test_no_caller_hangs_on_a_removed_replica(
                 await gone.group().wait_applied(10**6)
 
 
-async def test_MB_8_a_node_that_missed_its_removal_is_notified_and_causes_no_election(
-    virtual_time: None,
-) -> None:
+async def test_MB_8_a_node_that_missed_its_removal_is_notified_and_causes_no_election() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(300):
             leader = await cluster.leader()
@@ -289,9 +267,7 @@ async def test_MB_8_a_node_that_missed_its_removal_is_notified_and_causes_no_ele
             assert leader.group().status().term == term
 
 
-async def test_several_voters_at_once_go_through_a_joint_configuration(
-    virtual_time: None,
-) -> None:
+async def test_several_voters_at_once_go_through_a_joint_configuration() -> None:
     async with running_cluster(nodes=6, members={1, 2, 3}) as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader()
@@ -310,9 +286,7 @@ async def test_several_voters_at_once_go_through_a_joint_configuration(
             assert await propose_until_done(lambda: successor.group().propose("y")) == 2
 
 
-async def test_a_joint_configuration_is_left_by_the_next_leader(
-    virtual_time: None,
-) -> None:
+async def test_a_joint_configuration_is_left_by_the_next_leader() -> None:
     async with running_cluster(nodes=5, members={1, 2, 3}) as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader()
@@ -345,7 +319,7 @@ async def test_a_joint_configuration_is_left_by_the_next_leader(
 
 
 class TestRefusals:
-    async def test_MB_12_and_MB_3_a_rejected_change_has_no_effect(self, virtual_time: None) -> None:
+    async def test_MB_12_and_MB_3_a_rejected_change_has_no_effect(self) -> None:
         async with running_cluster() as cluster:
             with trio.fail_after(120):
                 leader = await cluster.leader()
@@ -380,9 +354,7 @@ class TestRefusals:
                     before.term,
                 )
 
-    async def test_requesting_the_current_configuration_is_a_no_op(
-        self, virtual_time: None
-    ) -> None:
+    async def test_requesting_the_current_configuration_is_a_no_op(self) -> None:
         async with running_cluster() as cluster:
             with trio.fail_after(120):
                 leader = await cluster.leader()
@@ -390,7 +362,7 @@ class TestRefusals:
                 assert await change(leader.group(), {1, 2, 3}, expect=last[0]) == last[0] == 0
                 assert leader.group().status().last_index == last[1]
 
-    async def test_MB_3_one_of_two_concurrent_changes_is_rejected(self, virtual_time: None) -> None:
+    async def test_MB_3_one_of_two_concurrent_changes_is_rejected(self) -> None:
         async with running_cluster() as cluster:
             with trio.fail_after(120):
                 leader = await cluster.leader()
@@ -411,9 +383,7 @@ class TestRefusals:
                     [str(group.configuration_index), "change_pending"]
                 )
 
-    async def test_a_change_at_a_leader_that_is_cut_off_has_an_unknown_outcome(
-        self, virtual_time: None
-    ) -> None:
+    async def test_a_change_at_a_leader_that_is_cut_off_has_an_unknown_outcome(self) -> None:
         async with running_cluster() as cluster:
             with trio.fail_after(120):
                 leader = await cluster.leader()

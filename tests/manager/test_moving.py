@@ -32,6 +32,8 @@ from trioraft import (
 from trioraft.storage import MemoryStorage, SimulatedDisk
 from trioraft.transport import Address, RpcServer, _peer
 
+pytestmark = pytest.mark.usefixtures("crashes")
+
 
 def at(*hosts: int) -> dict[int, str]:
     """Return addresses for nodes 1, 2, 3 ... on these hosts. Host 0 skips a node."""
@@ -156,9 +158,7 @@ async def town_of(*members: int, addresses: dict[int, str] | None = None) -> Asy
 
 
 @pytest.mark.slow
-async def test_five_nodes_move_under_load_with_one_rolling_restart_two_of_them_swapped(
-    virtual_time: None,
-) -> None:
+async def test_five_nodes_move_under_load_with_one_rolling_restart_two_of_them_swapped() -> None:
     """Follows the guide: only `addresses` changes, and `set_address` is never called."""
     old, new = at(1, 2, 3, 4, 5), at(11, 3, 2, 14, 15)
     async with town_of(*old, addresses=old) as town:
@@ -191,7 +191,7 @@ async def test_five_nodes_move_under_load_with_one_rolling_restart_two_of_them_s
 
 
 async def test_nodes_that_all_moved_while_they_were_down_find_each_other(
-    virtual_time: None, caplog: pytest.LogCaptureFixture
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Every persisted address now belongs to another node."""
     old, new = at(1, 2, 3), at(2, 3, 1)
@@ -206,9 +206,7 @@ async def test_nodes_that_all_moved_while_they_were_down_find_each_other(
         await town.all_know(new)
 
 
-async def test_two_nodes_swap_their_addresses_by_calls(
-    virtual_time: None,
-) -> None:
+async def test_two_nodes_swap_their_addresses_by_calls() -> None:
     """Time passes between the two `set_address` calls."""
     old, new = at(1, 2, 3), at(1, 3, 2)
     async with town_of(addresses=old) as town:
@@ -223,6 +221,7 @@ async def test_two_nodes_swap_their_addresses_by_calls(
         await town.all_know(new)
 
 
+@pytest.mark.real
 async def test_two_nodes_swap_their_addresses_on_real_sockets(tmp_path: Path) -> None:
     """Only the configuration changes. Unix sockets keep other programs from taking an address."""
     a, b, c = (f"unix:{tmp_path}/{name}.sock" for name in "abc")
@@ -255,7 +254,7 @@ async def test_two_nodes_swap_their_addresses_on_real_sockets(tmp_path: Path) ->
 
 
 async def test_set_address_overrides_an_unchanged_configuration(
-    virtual_time: None, caplog: pytest.LogCaptureFixture
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     """A wrong address causes a warning, but the nodes still connect."""
     old, wrong = at(1, 2, 3), "127.0.0.99:5001"
@@ -272,9 +271,7 @@ async def test_set_address_overrides_an_unchanged_configuration(
         await town.all_know(old)
 
 
-async def test_a_moved_node_overrides_addresses_set_while_it_was_down(
-    virtual_time: None,
-) -> None:
+async def test_a_moved_node_overrides_addresses_set_while_it_was_down() -> None:
     old, new = at(1, 2, 3), at(1, 2, 4)
     async with town_of(addresses=old) as town:
         await town.all_hear_each_other()
@@ -288,7 +285,7 @@ async def test_a_moved_node_overrides_addresses_set_while_it_was_down(
 
 
 async def test_a_loopback_address_is_not_announced_to_remote_peers(
-    virtual_time: None, caplog: pytest.LogCaptureFixture
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     addresses = {1: "127.0.0.1:5001", 2: "10.0.0.2:5001"}
     async with town_of(addresses=addresses) as town:
@@ -301,9 +298,7 @@ async def test_a_loopback_address_is_not_announced_to_remote_peers(
 # --- members --------------------------------------------------------------------------------------
 
 
-async def test_a_member_that_is_lost_is_replaced_at_its_address(
-    virtual_time: None,
-) -> None:
+async def test_a_member_that_is_lost_is_replaced_at_its_address() -> None:
     """The membership change carries the new member's address."""
     old, new = at(1, 2, 3), at(1, 2, 0, 3)
     async with town_of(*old, addresses=old) as town:
@@ -320,9 +315,7 @@ async def test_a_member_that_is_lost_is_replaced_at_its_address(
         assert await town.dialled_within(60) == set()
 
 
-async def test_a_new_member_is_accepted_while_its_address_is_still_propagating(
-    virtual_time: None,
-) -> None:
+async def test_a_new_member_is_accepted_while_its_address_is_still_propagating() -> None:
     """A follower sets the address and requests the change at once, before the leader has it."""
     old, new = at(1, 2, 3), at(1, 2, 3, 4)
     async with town_of(*old, addresses=old) as town:
@@ -336,7 +329,7 @@ async def test_a_new_member_is_accepted_while_its_address_is_still_propagating(
 
 
 async def test_a_leader_accepts_the_announcement_of_a_member_with_no_known_address(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The former leader died before it could announce the address of the member that it added."""
     everywhere = at(1, 2, 3, 4)
@@ -359,9 +352,7 @@ async def test_a_leader_accepts_the_announcement_of_a_member_with_no_known_addre
 # --- nodes that are gone --------------------------------------------------------------------------
 
 
-async def test_a_dead_node_in_no_group_is_rarely_dialled(
-    virtual_time: None,
-) -> None:
+async def test_a_dead_node_in_no_group_is_rarely_dialled() -> None:
     old = at(1, 2, 3)
     async with town_of(*old, addresses=old) as town:
         await town.propose("x")
@@ -378,9 +369,7 @@ async def test_a_dead_node_in_no_group_is_rarely_dialled(
         assert await town.dialled_within(5) == set()
 
 
-async def test_a_group_dials_a_new_member_at_once(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_group_dials_a_new_member_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """The node was down for a long time, and cannot dial its peers to announce its return."""
     monkeypatch.setattr(_peer, "_UNNEEDED_PEER_SECONDS", math.inf)
     old, new = at(1, 2, 3), at(1, 2, 3, 4)
@@ -396,9 +385,7 @@ async def test_a_group_dials_a_new_member_at_once(
             await town.group(1).change_membership(voters={1, 2, 3, 4})
 
 
-async def test_a_node_that_is_gone_and_in_no_group_yields_its_address(
-    virtual_time: None,
-) -> None:
+async def test_a_node_that_is_gone_and_in_no_group_yields_its_address() -> None:
     old, new = at(1, 2, 3), at(1, 2, 0, 3)
     async with town_of(*old, addresses=old) as town:
         await town.propose("x")
@@ -414,9 +401,7 @@ async def test_a_node_that_is_gone_and_in_no_group_yields_its_address(
         await town.all_know(new)
 
 
-async def test_a_forgotten_node_is_dialled_no_more_by_any_node(
-    virtual_time: None,
-) -> None:
+async def test_a_forgotten_node_is_dialled_no_more_by_any_node() -> None:
     old, rest = at(1, 2, 3), at(1, 2)
     async with town_of(*old, addresses=old) as town:
         await town.propose("x")
@@ -438,9 +423,7 @@ async def test_a_forgotten_node_is_dialled_no_more_by_any_node(
 
 
 @pytest.mark.parametrize("disk", ["old", "new"])
-async def test_a_forgotten_node_that_comes_back_is_known_again(
-    virtual_time: None, disk: str
-) -> None:
+async def test_a_forgotten_node_that_comes_back_is_known_again(disk: str) -> None:
     old = at(1, 2, 3)
     async with town_of(addresses=old) as town:
         await town.all_hear_each_other()
@@ -456,9 +439,7 @@ async def test_a_forgotten_node_that_comes_back_is_known_again(
         await town.all_know(old)
 
 
-async def test_heartbeats_adopt_the_interval_of_a_forgotten_node_that_returns(
-    virtual_time: None,
-) -> None:
+async def test_heartbeats_adopt_the_interval_of_a_forgotten_node_that_returns() -> None:
     old = at(1, 2, 3)
     async with town_of() as town:
         town.configs[3] = MultiRaftConfig(heartbeat_interval=0.02)
@@ -474,9 +455,7 @@ async def test_heartbeats_adopt_the_interval_of_a_forgotten_node_that_returns(
         assert peers.interval == 20
 
 
-async def test_a_member_that_is_forgotten_elsewhere_by_mistake_stays(
-    virtual_time: None,
-) -> None:
+async def test_a_member_that_is_forgotten_elsewhere_by_mistake_stays() -> None:
     """Node 4 hosts no group, so it cannot know that node 3 is a member of one."""
     everywhere = at(1, 2, 3, 4)
     async with town_of(1, 2, 3, addresses=everywhere) as town:
@@ -490,7 +469,7 @@ async def test_a_member_that_is_forgotten_elsewhere_by_mistake_stays(
 
 
 async def test_a_forgotten_node_that_is_still_configured_is_a_warning(
-    virtual_time: None, caplog: pytest.LogCaptureFixture
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     old = at(1, 2, 3)
     async with town_of(addresses=old) as town:
@@ -504,7 +483,7 @@ async def test_a_forgotten_node_that_is_still_configured_is_a_warning(
 
 
 @pytest.mark.parametrize("node_id", [1, 9, "2", None])
-async def test_only_a_peer_can_be_forgotten(virtual_time: None, node_id: int) -> None:
+async def test_only_a_peer_can_be_forgotten(node_id: int) -> None:
     async with town_of(addresses=at(1, 2)) as town:
         with pytest.raises(trioraft.ConfigError, match="not a peer"):
             await town.up[1].forget_node(node_id)
@@ -540,9 +519,7 @@ async def test_invalid_addresses_are_rejected_at_startup(
             pytest.fail("the node has started")
 
 
-async def test_change_membership_rejects_an_address_for_a_non_member(
-    virtual_time: None,
-) -> None:
+async def test_change_membership_rejects_an_address_for_a_non_member() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(30):
             node = await cluster.leader()

@@ -101,7 +101,6 @@ def test_a_record_never_gets_a_name_from_another_cluster(caplog: pytest.LogCaptu
     assert logged() == f"group {ID}"
 
 
-@pytest.mark.usefixtures("virtual_time")
 async def test_a_warning_is_repeated_once_its_group_has_a_name(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -119,7 +118,6 @@ async def test_a_warning_is_repeated_once_its_group_has_a_name(
     assert (repeated.name, repeated.levelno) == (first.name, first.levelno)
 
 
-@pytest.mark.usefixtures("virtual_time")
 async def test_a_failing_cluster_shows_no_id(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "trioraft")
     async with placing(3) as cluster:

@@ -117,7 +117,7 @@ async def cluster(size=3):
 
 
 @pytest.mark.parametrize("is_admitted_first", [True, False])
-async def test_a_node_is_admitted_through_any_member(is_admitted_first, virtual_time):
+async def test_a_node_is_admitted_through_any_member(is_admitted_first):
     async with cluster() as nodes:
         if not is_admitted_first:
             await nodes.join(4)
@@ -135,7 +135,7 @@ async def test_a_node_is_admitted_through_any_member(is_admitted_first, virtual_
         await until(lambda: why_not_ready(nodes[4]) is None)
 
 
-async def test_a_rebalance_can_follow_at_once(virtual_time):
+async def test_a_rebalance_can_follow_at_once():
     async with cluster() as nodes:
         for name in "abcd":
             await nodes[1].create_group(name, Counter)
@@ -151,7 +151,7 @@ async def test_a_rebalance_can_follow_at_once(virtual_time):
         assert 5 in {move.into for move in await nodes[2].plan()}
 
 
-async def test_addresses_survive_restarts_and_reach_a_node_that_was_down(virtual_time):
+async def test_addresses_survive_restarts_and_reach_a_node_that_was_down():
     async with cluster() as nodes:
         await nodes.stop(3)
         await nodes.join(4)
@@ -170,7 +170,7 @@ async def test_addresses_survive_restarts_and_reach_a_node_that_was_down(virtual
         assert await nodes[4].open("visits", Counter).add() == 1
 
 
-async def test_a_waiting_node_does_not_depend_on_its_member(virtual_time):
+async def test_a_waiting_node_does_not_depend_on_its_member():
     async with cluster() as nodes:
         await nodes.stop(1)
         await nodes.join(4)
@@ -182,7 +182,7 @@ async def test_a_waiting_node_does_not_depend_on_its_member(virtual_time):
         await nodes.meet()
 
 
-async def test_a_cluster_of_one_grows_without_a_second_directory(virtual_time):
+async def test_a_cluster_of_one_grows_without_a_second_directory():
     async with cluster(1) as nodes:
         await nodes[1].open("visits", Counter).add()
         for node_id in (2, 3):
@@ -197,7 +197,7 @@ async def test_a_cluster_of_one_grows_without_a_second_directory(virtual_time):
         assert await nodes[3].open("visits", Counter).add() == 2
 
 
-async def test_a_new_node_keeps_the_size_of_the_directory(virtual_time):
+async def test_a_new_node_keeps_the_size_of_the_directory():
     async with cluster(5) as nodes:
         for node_id in (6, 7):
             await nodes[1].admit(node_id)
@@ -212,7 +212,7 @@ async def test_a_new_node_keeps_the_size_of_the_directory(virtual_time):
 
 
 @pytest.mark.parametrize("has_list", [True, False])
-async def test_a_node_that_is_not_admitted_says_so(has_list, caplog, virtual_time):
+async def test_a_node_that_is_not_admitted_says_so(has_list, caplog):
     async with cluster() as nodes:
         await (nodes.list(4, [1, 2, 3, 4], [1, 2, 3]) if has_list else nodes.join(4))
         await trio.sleep(10)
@@ -230,7 +230,7 @@ async def test_a_node_that_is_not_admitted_says_so(has_list, caplog, virtual_tim
         await until(lambda: node_report(nodes[4])["is_well"] and node_report(nodes[2])["is_well"])
 
 
-async def test_a_listed_node_with_a_directory_of_its_own_stays_out(virtual_time):
+async def test_a_listed_node_with_a_directory_of_its_own_stays_out():
     async with cluster(1) as nodes:
         await nodes.list(2, [1, 2], [1, 2])
         await nodes[1].admit(2)
@@ -239,7 +239,7 @@ async def test_a_listed_node_with_a_directory_of_its_own_stays_out(virtual_time)
         assert 2 not in nodes[1].addresses
 
 
-async def test_mistakes_stop_the_start(virtual_time):
+async def test_mistakes_stop_the_start():
     async with cluster() as nodes:
         await nodes.stop(3, wipe=True)
         for node_id, arguments, message in [
@@ -258,7 +258,7 @@ async def test_mistakes_stop_the_start(virtual_time):
 
 
 @pytest.mark.parametrize("listen", ["*:5001", "0.0.0.0:5001", "127.0.0.1:0"])
-async def test_a_listen_address_must_be_dialable(listen, virtual_time):
+async def test_a_listen_address_must_be_dialable(listen):
     with pytest.raises(ConfigError, match=r"other nodes cannot dial .*addresses=\{4: "):
         async with open_manager(
             node_id=4,
@@ -271,7 +271,7 @@ async def test_a_listen_address_must_be_dialable(listen, virtual_time):
             pass
 
 
-async def test_a_forgotten_node_needs_another_admission(virtual_time):
+async def test_a_forgotten_node_needs_another_admission():
     async with cluster() as nodes:
         await nodes[1].admit(4)
         await nodes.join(4, placement=None)
@@ -290,7 +290,7 @@ async def test_a_forgotten_node_needs_another_admission(virtual_time):
             await nodes[1].cancel_admission(4)
 
 
-async def test_a_decommissioned_node_does_not_return_by_itself(virtual_time):
+async def test_a_decommissioned_node_does_not_return_by_itself():
     async with cluster() as nodes:
         await nodes[1].admit(4)
         await nodes.join(4)
@@ -312,7 +312,7 @@ async def test_a_decommissioned_node_does_not_return_by_itself(virtual_time):
 
 
 @pytest.mark.parametrize("is_member_restarted", [False, True])
-async def test_a_forgotten_initial_node_needs_an_admission(is_member_restarted, virtual_time):
+async def test_a_forgotten_initial_node_needs_an_admission(is_member_restarted):
     async with cluster() as nodes:
         await nodes[1].admit(4)
         await nodes.join(4)
@@ -333,7 +333,7 @@ async def test_a_forgotten_initial_node_needs_an_admission(is_member_restarted, 
         await nodes.meet()
 
 
-async def test_a_node_that_members_cannot_dial_says_so(virtual_time, caplog):
+async def test_a_node_that_members_cannot_dial_says_so(caplog):
     async with cluster() as nodes:
         for member in (1, 2, 3):
             nodes.network.cut_one_way(member, 4)
@@ -347,7 +347,7 @@ async def test_a_node_that_members_cannot_dial_says_so(virtual_time, caplog):
         await until(lambda: node_report(nodes[4])["is_well"])
 
 
-async def test_a_cancelled_admission_is_not_used(virtual_time):
+async def test_a_cancelled_admission_is_not_used():
     async with cluster() as nodes:
         await nodes[1].admit(4)
         await nodes[2].cancel_admission(4)
@@ -358,7 +358,7 @@ async def test_a_cancelled_admission_is_not_used(virtual_time):
         assert nodes[3].waiting_nodes == {4: at(4)}
 
 
-async def test_an_admission_is_good_for_one_disk(virtual_time):
+async def test_an_admission_is_good_for_one_disk():
     async with cluster() as nodes:
         await nodes[1].admit(4)
         admitted = []
@@ -375,7 +375,7 @@ async def test_an_admission_is_good_for_one_disk(virtual_time):
         assert sorted(admitted) == [False, False, True]
 
 
-async def test_the_waiting_list_is_bounded_and_expires(virtual_time):
+async def test_the_waiting_list_is_bounded_and_expires():
     async with cluster(1) as nodes:
         async with connect_node(at(1), cluster_id="shop", network=nodes.network) as link:
             for node_id in range(2, 2 * WAITING_MAX):
@@ -390,7 +390,7 @@ async def test_the_waiting_list_is_bounded_and_expires(virtual_time):
         assert not nodes[1].waiting_nodes
 
 
-async def test_a_node_that_outlives_the_member_that_it_joined_is_well(virtual_time):
+async def test_a_node_that_outlives_the_member_that_it_joined_is_well():
     async with cluster(1) as nodes:
         await nodes[1].admit(2)
         await nodes.join(2)
@@ -402,7 +402,7 @@ async def test_a_node_that_outlives_the_member_that_it_joined_is_well(virtual_ti
         assert node_report(nodes[2])["problems"] == []
 
 
-async def test_a_node_at_the_address_of_a_lost_one_learns_how_to_replace_it(virtual_time):
+async def test_a_node_at_the_address_of_a_lost_one_learns_how_to_replace_it():
     async with cluster() as nodes:
         await nodes.stop(3, wipe=True)
         await nodes[1].admit(4)
@@ -417,7 +417,7 @@ async def test_a_node_at_the_address_of_a_lost_one_learns_how_to_replace_it(virt
         assert [group.nodes for group in await nodes[1].list_groups()] == [(1, 2, 4)]
 
 
-async def test_a_rebalance_includes_a_node_that_has_just_returned_to_service(virtual_time):
+async def test_a_rebalance_includes_a_node_that_has_just_returned_to_service():
     async with cluster() as nodes:
         await nodes[1].admit(4)
         await nodes.join(4)

@@ -115,6 +115,7 @@ async def test_every_public_coroutine_rejects_foreign_callers_with_advice(
             assert await group.read_barrier() == index, "nothing of it came to the log"
 
 
+@pytest.mark.real
 async def test_the_advised_from_thread_call_works() -> None:
     async with running_cluster(nodes=1, machine=cast("Callable[[], Journal]", Counter)) as cluster:
         with trio.fail_after(60):

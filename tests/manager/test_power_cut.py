@@ -89,13 +89,11 @@ def check(cluster: Cluster, group_id: int, applied: list[Any], acknowledged: lis
 
 
 @pytest.mark.parametrize("seed", [0, 1, *slow(*range(2, SEEDS))])
-async def test_ST_20_acknowledged_writes_survive_power_cuts(seed: int, virtual_time: None) -> None:
+async def test_ST_20_acknowledged_writes_survive_power_cuts(seed: int) -> None:
     assert await run_power_cuts(seed) > 0
 
 
-async def test_acknowledging_before_the_sync_is_detected(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_acknowledging_before_the_sync_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     """Inject a bug that reports writes as durable on submission. The test above must detect it."""
     plant_early_completion(monkeypatch)
     with pytest.RaisesGroup(LostWriteError, flatten_subgroups=True, allow_unwrapped=True):

@@ -27,6 +27,7 @@ def open_node(node_id, transport, bind_addr, tls, **options):
     )
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     "kinds",
     [

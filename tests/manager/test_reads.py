@@ -53,7 +53,7 @@ async def leader_and_other(cluster: Cluster) -> tuple[SimNode, SimNode]:
 @pytest.mark.parametrize("machine", [Shelf, BlockingShelf])
 @pytest.mark.parametrize("level", ["linearizable", "follower"])
 async def test_a_read_anywhere_sees_what_was_acknowledged_before(
-    virtual_time: None, level: ReadLevel, machine: type[Journal]
+    level: ReadLevel, machine: type[Journal]
 ) -> None:
     async with running_cluster(machine=machine) as cluster:
         with trio.fail_after(60):
@@ -66,9 +66,7 @@ async def test_a_read_anywhere_sees_what_was_acknowledged_before(
                     assert await node.group().read("count", level=level) == n
 
 
-async def test_a_stale_read_returns_its_applied_index(
-    virtual_time: None,
-) -> None:
+async def test_a_stale_read_returns_its_applied_index() -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)
@@ -84,9 +82,7 @@ async def test_a_stale_read_returns_its_applied_index(
             assert trio.current_time() == start, "at once"
 
 
-async def test_RD_1_an_isolated_leader_serves_no_reads(
-    virtual_time: None,
-) -> None:
+async def test_RD_1_an_isolated_leader_serves_no_reads() -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)
@@ -103,7 +99,7 @@ async def test_RD_1_an_isolated_leader_serves_no_reads(
             assert await other.group().read("count") == 2
 
 
-async def test_many_readers_share_a_round(virtual_time: None) -> None:
+async def test_many_readers_share_a_round() -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)
@@ -122,9 +118,7 @@ async def test_many_readers_share_a_round(virtual_time: None) -> None:
             assert leader.up.counters.messages_out - before <= 10
 
 
-async def test_query_results_and_errors_are_relayed_from_another_node(
-    virtual_time: None,
-) -> None:
+async def test_query_results_and_errors_are_relayed_from_another_node() -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)
@@ -147,9 +141,7 @@ async def test_query_results_and_errors_are_relayed_from_another_node(
             assert await leader.group().propose("still there") == 1
 
 
-async def test_an_unknown_or_disabled_read_level_is_rejected(
-    virtual_time: None,
-) -> None:
+async def test_an_unknown_or_disabled_read_level_is_rejected() -> None:
     async with running_cluster(nodes=1, machine=Shelf) as cluster:
         with trio.fail_after(60):
             group = (await cluster.leader()).group()
@@ -159,9 +151,7 @@ async def test_an_unknown_or_disabled_read_level_is_rejected(
                 await group.read("count", level="lease")
 
 
-async def test_read_barrier_makes_direct_reads_current(
-    virtual_time: None,
-) -> None:
+async def test_read_barrier_makes_direct_reads_current() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)
@@ -186,7 +176,7 @@ class Held(Shelf):
 
 
 @pytest.mark.parametrize("at", ["leader", "follower"])
-async def test_RD_5_a_read_waits_for_the_state_machine(virtual_time: None, at: str) -> None:
+async def test_RD_5_a_read_waits_for_the_state_machine(at: str) -> None:
     async with running_cluster(machine=Held) as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)
@@ -219,9 +209,7 @@ async def test_RD_5_a_read_waits_for_the_state_machine(virtual_time: None, at: s
 
 
 @pytest.mark.parametrize("is_barrier", [False, True])
-async def test_RD_5_a_read_waits_on_a_follower_whose_disk_is_behind(
-    virtual_time: None, is_barrier: bool
-) -> None:
+async def test_RD_5_a_read_waits_on_a_follower_whose_disk_is_behind(is_barrier: bool) -> None:
     """The follower learns the commit index long before the entries are durable locally, and applies
     them only then.
     """
@@ -252,9 +240,7 @@ async def test_RD_5_a_read_waits_on_a_follower_whose_disk_is_behind(
             assert behind, "this must happen here, or nothing is shown"
 
 
-async def test_reads_during_a_transfer_succeed_or_can_be_retried(
-    virtual_time: None,
-) -> None:
+async def test_reads_during_a_transfer_succeed_or_can_be_retried() -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)
@@ -273,9 +259,7 @@ async def test_reads_during_a_transfer_succeed_or_can_be_retried(
             assert answers == [1] * 150
 
 
-async def test_cancelled_reads_and_waits_leave_nothing_behind(
-    virtual_time: None,
-) -> None:
+async def test_cancelled_reads_and_waits_leave_nothing_behind() -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)
@@ -297,9 +281,7 @@ async def test_cancelled_reads_and_waits_leave_nothing_behind(
                 assert group.status().waiting == 0
 
 
-async def test_pending_reads_fail_when_the_group_stops(
-    virtual_time: None,
-) -> None:
+async def test_pending_reads_fail_when_the_group_stops() -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)

@@ -33,9 +33,8 @@ class Held(Journal):
         return super().apply(command, context)
 
 
-async def test_a_group_cannot_be_opened_while_its_removal_waits_for_a_hung_apply(
-    virtual_time: None, seed: int
-) -> None:
+@pytest.mark.usefixtures("crashes")
+async def test_a_group_cannot_be_opened_while_its_removal_waits_for_a_hung_apply(seed: int) -> None:
     disk, machine = SimulatedDisk(random.Random(seed)), Held()
     removed: list[int] = []
     with trio.fail_after(60):
@@ -80,9 +79,7 @@ async def test_a_group_cannot_be_opened_while_its_removal_waits_for_a_hung_apply
             assert await manager.add_group(7, members={1}, incarnation=2) is manager.get_group(7)
 
 
-async def test_a_cancelled_removal_is_finished_by_the_next_call(
-    virtual_time: None,
-) -> None:
+async def test_a_cancelled_removal_is_finished_by_the_next_call() -> None:
     async def write_slowly(call: DiskCall) -> None:
         if call.verb == "sync":
             await trio.sleep(2)
@@ -108,7 +105,7 @@ async def test_a_cancelled_removal_is_finished_by_the_next_call(
 
 @pytest.mark.parametrize("pause", [0, 1])
 async def test_a_group_stopped_by_a_cancelled_removal_is_not_returned_as_running(
-    virtual_time: None, pause: float
+    pause: float,
 ) -> None:
     async with node(
         SimulatedDisk(random.Random(1)), machine_factory=lambda group_id: Journal()
@@ -127,9 +124,7 @@ async def test_a_group_stopped_by_a_cancelled_removal_is_not_returned_as_running
             assert manager.group_ids == []
 
 
-async def test_remove_group_accepts_a_replica_number_only_for_a_corrupt_replica(
-    virtual_time: None,
-) -> None:
+async def test_remove_group_accepts_a_replica_number_only_for_a_corrupt_replica() -> None:
     """An intact replica knows its own number, so a caller who passes one has the wrong node or
     group.
     """

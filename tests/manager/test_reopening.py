@@ -43,6 +43,7 @@ async def write_one(disk: SimulatedDisk) -> None:
         assert await group.propose("x") == 1
 
 
+@pytest.mark.usefixtures("crashes")
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
@@ -51,7 +52,7 @@ async def write_one(disk: SimulatedDisk) -> None:
     ],
 )
 async def test_other_members_or_another_incarnation_are_rejected_without_data_loss(
-    virtual_time: None, seed: int, arguments: dict[str, Any], text: str
+    seed: int, arguments: dict[str, Any], text: str
 ) -> None:
     disk = SimulatedDisk(random.Random(seed))
     with trio.fail_after(60):
@@ -68,7 +69,7 @@ async def test_other_members_or_another_incarnation_are_rejected_without_data_lo
 
 @pytest.mark.parametrize("other", [{"node_id": 2}, {"cluster_id": "another"}])
 async def test_the_directory_of_another_node_or_cluster_is_rejected_and_untouched(
-    virtual_time: None, other: dict[str, Any]
+    other: dict[str, Any],
 ) -> None:
     disk = SimulatedDisk(random.Random(1))
     with trio.fail_after(60):

@@ -27,8 +27,6 @@ from trioraft.objects import Counter
 from trioraft.storage import Renewal, WalStorage, _replay_file, at_work
 from trioraft.storage._replay_file import decode_records
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
-
 PATH = f"{BASE}/replay.v1"
 
 
@@ -202,7 +200,7 @@ async def test_power_cuts_never_raise_a_false_alarm(keep):
 async def test_lost_entries_take_their_record_with_them():
     async with accounts(sync_on_write=False) as (cluster, code):
         await pay(cluster, 100)
-        await cluster.quit(1)
+        await cluster.quit(1, crash=True)
         await cluster.start()
         await pay(cluster, 1, 1, 1)
         await trio.sleep(2)  # the record is synced, and the log is not
@@ -336,5 +334,5 @@ async def test_a_failed_write_leaves_no_gap(caplog):
 async def test_built_in_types_have_no_record():
     async with running_cluster(machine=Counter, nodes=1) as cluster:
         await account(cluster).add(1)
-        await cluster.quit(1)
+        await cluster.quit(1, crash=True)
         assert "replay.v1" not in cluster.nodes[1].disk.names(BASE)

@@ -95,7 +95,7 @@ async def test_the_newest_results_are_kept_when_their_bytes_exceed_the_limit() -
     assert {each.outcome for each in link.sent} == {ForwardOutcome.RESULT}
 
 
-async def test_expired_responses_free_their_bytes(virtual_time: None) -> None:
+async def test_expired_responses_free_their_bytes() -> None:
     link, size = Link(), Link.payload_bytes_max
     count = _responses.BYTES_MAX // size
     for _ in range(2):

@@ -38,7 +38,7 @@ async def ask(node, name, payload):
 
 
 @pytest.mark.parametrize("asked", [1, 2], ids=["leader", "follower"])
-async def test_another_client_cannot_read_use_or_close_a_session(virtual_time, asked):
+async def test_another_client_cannot_read_use_or_close_a_session(asked):
     async with nodes(new=[1, 2, 3]) as cluster:
         await lead(cluster, 1)
         member, node = machine(cluster, 1), cluster.nodes[asked]
@@ -63,7 +63,7 @@ async def test_another_client_cannot_read_use_or_close_a_session(virtual_time, a
 
 
 @pytest.mark.parametrize("leader", [1, 3], ids=["new leader", "old leader"])
-async def test_a_session_from_before_the_upgrade_has_no_owner(virtual_time, leader):
+async def test_a_session_from_before_the_upgrade_has_no_owner(leader):
     async with nodes(new=[1, 2], old=[3]) as cluster:
         await lead(cluster, leader)
         await machine(cluster, 2).note()
@@ -73,7 +73,7 @@ async def test_a_session_from_before_the_upgrade_has_no_owner(virtual_time, lead
         log = driver_of(cluster.nodes[leader].group()).core.log
         entries = [log.entry_at(index) for index in range(session, log.last_index + 1)]
         assert not any(b"shop" in entry.payload for entry in entries), "old code cannot read that"
-        await cluster.quit(3)
+        await cluster.quit(3, crash=True)
         await cluster.start(3)
         await eventually(lambda: levels(cluster) == {FEATURE_LEVEL})
         with trio.fail_after(5):

@@ -36,9 +36,7 @@ async def open_session(node: SimNode) -> trioraft.Session:
 
 
 @pytest.mark.parametrize("command", ["x", "declared"])
-async def test_CL_1_a_retry_after_a_lost_reply_is_answered_from_the_cache(
-    virtual_time: None, command: str
-) -> None:
+async def test_CL_1_a_retry_after_a_lost_reply_is_answered_from_the_cache(command: str) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
             leader, other = await leader_and_other(cluster)
@@ -68,9 +66,7 @@ async def test_CL_1_a_retry_after_a_lost_reply_is_answered_from_the_cache(
             assert (await logged(other)).count(command) >= 2, "asked for once only"
 
 
-async def test_CL_6_a_command_forwarded_again_is_applied_once(
-    virtual_time: None,
-) -> None:
+async def test_CL_6_a_command_forwarded_again_is_applied_once() -> None:
     async with running_cluster(config=MultiRaftConfig(forward_timeout=0.2)) as cluster:
         with trio.fail_after(300):
             _, other = await leader_and_other(cluster)
@@ -113,9 +109,7 @@ async def test_CL_6_a_command_forwarded_again_is_applied_once(
 
 
 @pytest.mark.parametrize("at", ["leader", "follower"])
-async def test_a_cancelled_command_leaves_no_waiter_and_can_be_retried(
-    virtual_time: None, at: str
-) -> None:
+async def test_a_cancelled_command_leaves_no_waiter_and_can_be_retried(at: str) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
             leader, other = await leader_and_other(cluster)
@@ -144,7 +138,7 @@ async def test_a_cancelled_command_leaves_no_waiter_and_can_be_retried(
 
 
 @pytest.mark.parametrize("at", ["leader", "follower"])
-async def test_an_evicted_session_has_expired(virtual_time: None, at: str) -> None:
+async def test_an_evicted_session_has_expired(at: str) -> None:
     async with running_cluster(group_config=GroupConfig(sessions_max=1)) as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)
@@ -166,13 +160,11 @@ async def test_an_evicted_session_has_expired(virtual_time: None, at: str) -> No
 
 async def restart_all(cluster: Cluster) -> None:
     for node_id in cluster.node_ids:
-        await cluster.stop(node_id)
+        await cluster.stop(node_id, crash=True)
     await cluster.start()
 
 
-async def test_sessions_survive_a_snapshot_and_a_restart_of_all(
-    virtual_time: None,
-) -> None:
+async def test_sessions_survive_a_snapshot_and_a_restart_of_all() -> None:
     async with running_cluster(
         group_config=GroupConfig(snapshot_entries=20, keep_entries=5)
     ) as cluster:
@@ -209,9 +201,7 @@ async def test_sessions_survive_a_snapshot_and_a_restart_of_all(
             assert await cluster.settle() == ["once", *range(60), "more"]
 
 
-async def test_a_retry_returns_the_same_declared_error(
-    virtual_time: None,
-) -> None:
+async def test_a_retry_returns_the_same_declared_error() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)
@@ -228,9 +218,7 @@ class Storing(Journal):
         return 0
 
 
-async def test_a_durable_state_machine_without_session_storage_rejects_sessions(
-    virtual_time: None,
-) -> None:
+async def test_a_durable_state_machine_without_session_storage_rejects_sessions() -> None:
     async with running_cluster(nodes=1, machine=Storing) as cluster:
         with trio.fail_after(60):
             group = (await cluster.leader()).group()
@@ -266,9 +254,7 @@ class Ledger(Journal):
         return list(self.disk.get("sessions", []))
 
 
-async def test_a_durable_state_machine_with_session_storage_supports_sessions(
-    virtual_time: None,
-) -> None:
+async def test_a_durable_state_machine_with_session_storage_supports_sessions() -> None:
     disks: dict[int, dict[str, Any]] = {1: {}, 2: {}, 3: {}}
     async with running_cluster(machine_of=lambda node_id: Ledger(disks[node_id])) as cluster:
         with trio.fail_after(60):
@@ -291,9 +277,7 @@ async def test_a_durable_state_machine_with_session_storage_supports_sessions(
             assert await cluster.settle() == ["once", "more"]
 
 
-async def test_a_command_pending_when_the_group_stops_can_be_resumed_on_another_node(
-    virtual_time: None,
-) -> None:
+async def test_a_command_pending_when_the_group_stops_can_be_resumed_on_another_node() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)

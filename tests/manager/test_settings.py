@@ -28,7 +28,7 @@ async def restart(cluster: Cluster, *node_ids: int, **changes: Any) -> None:
         names = changes.keys() & {field.name for field in attrs.fields(type(old))}
         setattr(cluster, kind, attrs.evolve(old, **{name: changes[name] for name in names}))
     for node_id in node_ids:
-        await cluster.quit(node_id)
+        await cluster.quit(node_id, crash=True)
         await cluster.start(node_id)
 
 
@@ -67,7 +67,7 @@ class Clients:
     ids=lambda change: next(iter(change)),
 )
 async def test_a_rolling_restart_changes_a_setting_up_and_down_under_load(
-    virtual_time: None, low: dict[str, Any], high: dict[str, Any]
+    low: dict[str, Any], high: dict[str, Any]
 ) -> None:
     async with running_cluster(machine=Shelf, group_config=LEASES) as cluster:
         with trio.fail_after(300):
@@ -91,7 +91,7 @@ async def test_a_rolling_restart_changes_a_setting_up_and_down_under_load(
 
 
 async def test_a_differing_setting_is_logged_once_and_in_the_status_until_resolved(
-    virtual_time: None, caplog: pytest.LogCaptureFixture
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
@@ -143,9 +143,7 @@ async def lead(cluster: Cluster, node_id: int) -> None:
 
 
 @pytest.mark.parametrize("timeouts", [(5, 1, 1), (1, 5, 5), (5, 1, 5)])
-async def test_a_lease_is_as_long_as_a_majority_has_promised(
-    virtual_time: None, timeouts: tuple[float, ...]
-) -> None:
+async def test_a_lease_is_as_long_as_a_majority_has_promised(timeouts: tuple[float, ...]) -> None:
     async with running_cluster(machine=Shelf, group_config=LEASES) as cluster:
         with trio.fail_after(120):
             for node_id, timeout in enumerate(timeouts, 1):
@@ -157,7 +155,7 @@ async def test_a_lease_is_as_long_as_a_majority_has_promised(
 
 @pytest.mark.parametrize("changes", [{"election_timeout": 0.5}, {"lease_reads": False}], ids=str)
 async def test_a_restarted_node_honors_leases_granted_under_its_old_settings(
-    virtual_time: None, changes: dict[str, Any]
+    changes: dict[str, Any],
 ) -> None:
     config = MultiRaftConfig(election_timeout=5, heartbeat_interval=0.1)
     async with running_cluster(machine=Shelf, group_config=LEASES, config=config) as cluster:
@@ -186,9 +184,7 @@ async def test_a_restarted_node_honors_leases_granted_under_its_old_settings(
             assert trio.current_time() - start < 4
 
 
-async def test_a_command_above_the_limit_of_a_member_is_rejected_naming_that_member(
-    virtual_time: None,
-) -> None:
+async def test_a_command_above_the_limit_of_a_member_is_rejected_naming_that_member() -> None:
     async with running_cluster(group_config=GroupConfig(entry_bytes_max=MIB)) as cluster:
         with trio.fail_after(60):
             await restart(cluster, 1, 3, entry_bytes_max=4 * MIB)
@@ -209,9 +205,7 @@ async def test_a_command_above_the_limit_of_a_member_is_rejected_naming_that_mem
             assert len(await cluster.settle()) == 2
 
 
-async def test_members_with_lower_limits_still_replicate_existing_entries(
-    virtual_time: None,
-) -> None:
+async def test_members_with_lower_limits_still_replicate_existing_entries() -> None:
     """A large entry is in the log before node 4 joins with lower limits. Node 4 then replicates it
     to node 5, whose limits are also lower.
     """
@@ -237,9 +231,7 @@ async def test_members_with_lower_limits_still_replicate_existing_entries(
 
 
 @pytest.mark.parametrize("lazy", [False, True])
-async def test_a_limit_below_an_existing_entry_is_rejected_at_startup(
-    virtual_time: None, lazy: bool
-) -> None:
+async def test_a_limit_below_an_existing_entry_is_rejected_at_startup(lazy: bool) -> None:
     async with running_cluster(nodes=1, lazy=lazy) as cluster:
         with trio.fail_after(60):
             await cluster.leader()
@@ -252,7 +244,7 @@ async def test_a_limit_below_an_existing_entry_is_rejected_at_startup(
                 assert re.search(text, str(group.failure))
                 assert isinstance(group.failure, trioraft.ConfigError)
             else:
-                await cluster.quit(1)
+                await cluster.quit(1, crash=True)
                 cluster.group_config = GroupConfig(entry_bytes_max=MIB)
                 with pytest.raises(trioraft.ConfigError, match=text):
                     await cluster.start(1)

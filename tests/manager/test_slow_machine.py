@@ -44,9 +44,7 @@ def down(*machines: Any) -> Iterator[None]:
             machine.comes_up = None
 
 
-async def test_retrying_callers_do_not_overload_a_hung_group(
-    virtual_time: None,
-) -> None:
+async def test_retrying_callers_do_not_overload_a_hung_group() -> None:
     async with running_cluster(nodes=1, machine=Database) as cluster:
         with trio.fail_after(120):
             node = await cluster.leader()
@@ -111,24 +109,20 @@ async def fall_behind(cluster: Cluster, leader: int, behind: int) -> None:
 
 
 @pytest.mark.parametrize("behind", [2, 3])
-async def test_a_stopping_node_transfers_leadership_to_a_replica_that_keeps_up(
-    virtual_time: None, behind: int
-) -> None:
+async def test_a_stopping_node_transfers_leadership_to_a_replica_that_keeps_up(behind: int) -> None:
     async with running_cluster(machine=Database) as cluster:
         with trio.fail_after(120):
             await gather(cluster, 1)
             with down(cluster.nodes[behind].machines[1]):
                 await fall_behind(cluster, 1, behind)
-                await cluster.quit(1)
+                await cluster.quit(1, crash=True)
                 assert (await cluster.leader()).node_id == 5 - behind
                 await propose_until_done(
                     lambda: cluster.nodes[behind].group().propose("next"), seconds=1
                 )
 
 
-async def test_leadership_is_not_moved_to_a_lagging_state_machine(
-    virtual_time: None,
-) -> None:
+async def test_leadership_is_not_moved_to_a_lagging_state_machine() -> None:
     async with running_cluster(groups=2, machine=Database) as cluster:
         with trio.fail_after(120):
             await gather(cluster, 1)
@@ -147,9 +141,7 @@ async def test_leadership_is_not_moved_to_a_lagging_state_machine(
 
 
 @pytest.mark.parametrize("asked", ["leader", "other"])
-async def test_a_leader_with_a_hung_state_machine_transfers_leadership(
-    virtual_time: None, asked: str
-) -> None:
+async def test_a_leader_with_a_hung_state_machine_transfers_leadership(asked: str) -> None:
     async with running_cluster(machine=Database) as cluster:
         with trio.fail_after(120):
             await gather(cluster, 1)
@@ -171,9 +163,7 @@ async def test_a_leader_with_a_hung_state_machine_transfers_leadership(
             assert await propose_until_done(lambda: node.group().propose("last"))
 
 
-async def test_a_leader_stays_if_no_other_state_machine_is_ahead(
-    virtual_time: None,
-) -> None:
+async def test_a_leader_stays_if_no_other_state_machine_is_ahead() -> None:
     async with running_cluster(machine=Database) as cluster:
         with trio.fail_after(120):
             await gather(cluster, 1)

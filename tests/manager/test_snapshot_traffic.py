@@ -142,7 +142,7 @@ class Places:
 
 
 class TestPlaces:
-    async def test_outgoing_streams_are_limited_per_node(self, virtual_time: None) -> None:
+    async def test_outgoing_streams_are_limited_per_node(self) -> None:
         places = Places(make(snapshot_streams_max=3, snapshot_streams_per_peer_max=1))
         start = trio.current_time()
         async with trio.open_nursery() as nursery:
@@ -151,9 +151,7 @@ class TestPlaces:
         assert places.most == 3
         assert trio.current_time() - start == pytest.approx(4.0)
 
-    async def test_streams_to_one_peer_run_in_order_without_blocking_other_peers(
-        self, virtual_time: None
-    ) -> None:
+    async def test_streams_to_one_peer_run_in_order_without_blocking_other_peers(self) -> None:
         places = Places(make(snapshot_streams_max=4, snapshot_streams_per_peer_max=1))
         async with trio.open_nursery() as nursery:
             for number in range(6):
@@ -165,7 +163,7 @@ class TestPlaces:
             assert places.now == [2, 3]
         assert places.order == [0, 9, 1, 2, 3, 4, 5]
 
-    async def test_a_cancelled_stream_releases_its_slot(self, virtual_time: None) -> None:
+    async def test_a_cancelled_stream_releases_its_slot(self) -> None:
         places = Places(make(snapshot_streams_max=1, snapshot_streams_per_peer_max=1))
         async with trio.open_nursery() as nursery:
             for number in range(2):
@@ -176,7 +174,7 @@ class TestPlaces:
         await places.stream(6, 3)
         assert places.order[-2:] == [5, 6]
 
-    async def test_streams_to_a_busy_peer_share_one_pause(self, virtual_time: None) -> None:
+    async def test_streams_to_a_busy_peer_share_one_pause(self) -> None:
         """Otherwise thousands of groups would retry one by one, each on a new connection."""
         traffic, offers = make(), 0
 
@@ -206,7 +204,7 @@ class TestPlaces:
 
 
 class TestBandwidth:
-    async def test_the_bandwidth_is_fully_used_and_shared_fairly(self, virtual_time: None) -> None:
+    async def test_the_bandwidth_is_fully_used_and_shared_fairly(self) -> None:
         wire = Wire()
         traffic = make(wire, snapshot_bandwidth=1_000_000)
         start = trio.current_time()
@@ -226,7 +224,7 @@ class TestBandwidth:
         ]
         assert max(shares) - min(shares) <= 20_000
 
-    async def test_the_limit_holds_in_every_one_second_window(self, virtual_time: None) -> None:
+    async def test_the_limit_holds_in_every_one_second_window(self) -> None:
         """This also holds after a pause: unused bandwidth allows only a small burst."""
         wire = Wire()
         traffic = make(wire, snapshot_bandwidth=100_000)
@@ -241,7 +239,7 @@ class TestBandwidth:
                 <= 1.2 * 100_000 + 10_200
             )
 
-    async def test_senders_are_served_in_request_order(self, virtual_time: None) -> None:
+    async def test_senders_are_served_in_request_order(self) -> None:
         wire = Wire()
         traffic = make(wire, snapshot_bandwidth=10_000)
         async with trio.open_nursery() as nursery:
@@ -250,7 +248,7 @@ class TestBandwidth:
                 await trio.testing.wait_all_tasks_blocked()
         assert [sent.group.group_id for _, _, sent in wire.taken] == [0, 1, 2, 3, 4]
 
-    async def test_a_slow_connection_costs_the_others_nothing(self, virtual_time: None) -> None:
+    async def test_a_slow_connection_costs_the_others_nothing(self) -> None:
         slow = Wire()
         slow.seconds = 1000.0
         traffic = make(slow, snapshot_bandwidth=1_000_000)
@@ -264,7 +262,7 @@ class TestBandwidth:
             assert trio.current_time() - start < 1
             nursery.cancel_scope.cancel()
 
-    async def test_only_bytes_actually_sent_are_counted(self, virtual_time: None) -> None:
+    async def test_only_bytes_actually_sent_are_counted(self) -> None:
         wire, counters = Wire(), Counters()
         traffic = NodeSnapshotTraffic(MultiRaftConfig(), cast(MultiplexedTransport, wire), counters)
         await send(traffic, 2, piece(size=500))
@@ -273,7 +271,7 @@ class TestBandwidth:
             await send(traffic, 2, piece(size=500))
         assert counters.snapshot_bytes_out == 500
 
-    async def test_sending_is_always_a_checkpoint(self, virtual_time: None) -> None:
+    async def test_sending_is_always_a_checkpoint(self) -> None:
         traffic = make(
             cast(Any, SimpleNamespace(payload_bytes_max=1 << 20, send_install_snapshot=_at_once))
         )

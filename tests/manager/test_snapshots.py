@@ -27,7 +27,7 @@ async def write(node: SimNode, count: int, name: str = "v", group_id: int = 1) -
         await propose_until_done(lambda n=n: node.group(group_id).propose(f"{name}{n}"))
 
 
-async def test_the_log_is_compacted_after_snapshots(virtual_time: None, seed: int) -> None:
+async def test_the_log_is_compacted_after_snapshots(seed: int) -> None:
     with trio.fail_after(300):
         async with running_cluster(seed=seed, group_config=SMALL) as cluster:
             leader = await cluster.leader()
@@ -41,7 +41,7 @@ async def test_the_log_is_compacted_after_snapshots(virtual_time: None, seed: in
 
 
 async def test_SN_15_a_follower_that_was_away_too_long_gets_a_snapshot_and_agrees(
-    virtual_time: None, seed: int
+    seed: int,
 ) -> None:
     with trio.fail_after(300):
         async with running_cluster(seed=seed, group_config=SMALL) as cluster:
@@ -65,7 +65,7 @@ async def test_SN_15_a_follower_that_was_away_too_long_gets_a_snapshot_and_agree
             assert len(await cluster.settle()) == 116
 
 
-async def test_all_nodes_restart_from_their_snapshots(virtual_time: None, seed: int) -> None:
+async def test_all_nodes_restart_from_their_snapshots(seed: int) -> None:
     with trio.fail_after(300):
         async with running_cluster(
             seed=seed, group_config=SMALL, max_log_file_size=8192
@@ -73,7 +73,7 @@ async def test_all_nodes_restart_from_their_snapshots(virtual_time: None, seed: 
             await write(await cluster.leader(), 150, "a")
             before = await cluster.settle()
             for node_id in cluster.node_ids:
-                await cluster.stop(node_id)
+                await cluster.stop(node_id, crash=True)
             await cluster.start()
             for node in cluster.running():  # the state machines are still being restored
                 applied = node.group().status().applied_index
@@ -88,7 +88,7 @@ async def test_all_nodes_restart_from_their_snapshots(virtual_time: None, seed: 
 
 
 async def test_SN_5_a_leader_with_a_compacted_log_sends_its_snapshot_to_an_empty_follower(
-    virtual_time: None, seed: int
+    seed: int,
 ) -> None:
     with trio.fail_after(300):
         async with running_cluster(seed=seed, group_config=GroupConfig(keep_entries=0)) as cluster:
@@ -105,9 +105,7 @@ async def test_SN_5_a_leader_with_a_compacted_log_sends_its_snapshot_to_an_empty
             await eventually(lambda: len(away.machines[1].commands) == 100, 60)
 
 
-async def test_a_corrupt_snapshot_is_retaken_when_a_follower_needs_it(
-    virtual_time: None, seed: int
-) -> None:
+async def test_a_corrupt_snapshot_is_retaken_when_a_follower_needs_it(seed: int) -> None:
     with trio.fail_after(600):
         async with running_cluster(seed=seed, group_config=GroupConfig(keep_entries=0)) as cluster:
             leader = await cluster.leader()
@@ -125,9 +123,7 @@ async def test_a_corrupt_snapshot_is_retaken_when_a_follower_needs_it(
             assert leader.events.of(trioraft.SnapshotFailed)
 
 
-async def test_a_stream_to_a_removed_replica_is_rejected_immediately(
-    virtual_time: None, seed: int
-) -> None:
+async def test_a_stream_to_a_removed_replica_is_rejected_immediately(seed: int) -> None:
     with trio.fail_after(600):
         async with running_cluster(seed=seed, group_config=GroupConfig(keep_entries=0)) as cluster:
             leader = await cluster.leader()
@@ -150,7 +146,7 @@ async def test_a_stream_to_a_removed_replica_is_rejected_immediately(
             await write(leader, 1, "on")
 
 
-async def test_a_dead_follower_does_not_let_the_log_grow(virtual_time: None, seed: int) -> None:
+async def test_a_dead_follower_does_not_let_the_log_grow(seed: int) -> None:
     with trio.fail_after(600):
         async with running_cluster(
             seed=seed, group_config=SMALL, max_log_file_size=8192
@@ -190,7 +186,7 @@ class Stubborn(Journal):
 
 @pytest.mark.parametrize("trouble", ["raises", "leaves", "raises later", "cannot be encoded"])
 async def test_SN_12_snapshot_code_that_fails_stops_nothing_and_is_tried_again(
-    virtual_time: None, seed: int, trouble: str, monkeypatch: pytest.MonkeyPatch
+    seed: int, trouble: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Stubborn, "trouble", trouble)
     with trio.fail_after(300):
@@ -211,6 +207,7 @@ async def test_SN_12_snapshot_code_that_fails_stops_nothing_and_is_tried_again(
             assert leader.group().status().snapshot_failure is None
 
 
+@pytest.mark.real
 async def test_SN_12_snapshot_code_that_hangs_stops_nothing_and_is_seen(
     autojump_clock: trio.testing.MockClock, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -234,9 +231,7 @@ async def test_SN_12_snapshot_code_that_hangs_stops_nothing_and_is_seen(
         Stubborn.released.set()
 
 
-async def test_snapshot_fails_for_a_state_machine_without_snapshot_support(
-    virtual_time: None, seed: int
-) -> None:
+async def test_snapshot_fails_for_a_state_machine_without_snapshot_support(seed: int) -> None:
     class Plain(StateMachine):
         def __init__(self) -> None:
             self.commands: list[Any] = []
@@ -253,9 +248,7 @@ async def test_snapshot_fails_for_a_state_machine_without_snapshot_support(
                 await leader.group().snapshot()
 
 
-async def test_memory_for_logs_is_bounded_and_what_left_it_is_read_back(
-    virtual_time: None, seed: int
-) -> None:
+async def test_memory_for_logs_is_bounded_and_what_left_it_is_read_back(seed: int) -> None:
     config = GroupConfig(log_memory_bytes_max=4096, snapshot_entries=10_000, append_bytes_max=2048)
     with trio.fail_after(600):
         async with running_cluster(seed=seed, group_config=config) as cluster:
@@ -274,9 +267,7 @@ async def test_memory_for_logs_is_bounded_and_what_left_it_is_read_back(
             assert len(await cluster.settle()) == 300
 
 
-async def test_a_node_at_its_log_memory_limit_evicts_entries_of_idle_groups(
-    virtual_time: None, seed: int
-) -> None:
+async def test_a_node_at_its_log_memory_limit_evicts_entries_of_idle_groups(seed: int) -> None:
     config = MultiRaftConfig(log_memory_bytes_max=65536)
     with trio.fail_after(600):
         async with running_cluster(
@@ -299,9 +290,7 @@ async def test_a_node_at_its_log_memory_limit_evicts_entries_of_idle_groups(
                 assert len(node.machines[group_id].commands) == 100
 
 
-async def test_pinned_entries_are_evicted_from_memory_once_released(
-    virtual_time: None, seed: int
-) -> None:
+async def test_pinned_entries_are_evicted_from_memory_once_released(seed: int) -> None:
     config = MultiRaftConfig(log_memory_bytes_max=65536)
     with trio.fail_after(600):
         async with running_cluster(seed=seed, groups=8, config=config) as cluster:
@@ -332,7 +321,7 @@ async def _clients(
 
 @pytest.mark.parametrize("run", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 2))])
 async def test_nothing_is_lost_with_snapshots_small_files_and_power_cuts(
-    virtual_time: None, seed: int, run: int
+    seed: int, run: int
 ) -> None:
     rng = random.Random(seed + run)
     acknowledged: list[Any] = []

@@ -28,13 +28,11 @@ async def replace_disk(cluster: Cluster, node_id: int) -> SimulatedDisk:
     return old
 
 
-async def test_a_replaced_disk_is_let_in_once_the_old_one_is_forgotten(
-    virtual_time: None,
-) -> None:
+async def test_a_replaced_disk_is_let_in_once_the_old_one_is_forgotten() -> None:
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(200):
             await eventually(lambda: sees(cluster, 1, 2, 3))
-            await cluster.stop(3)
+            await cluster.stop(3, crash=True)
             await cluster.start(3)  # its second incarnation; a new disk restarts the count
             await eventually(
                 lambda: all(cluster.nodes[i].up.status().peers[3].incarnation == 2 for i in (1, 2))
@@ -64,9 +62,7 @@ async def test_a_replaced_disk_is_let_in_once_the_old_one_is_forgotten(
             )
 
 
-async def test_callers_on_a_node_with_a_new_disk_get_the_rejection_reason(
-    virtual_time: None,
-) -> None:
+async def test_callers_on_a_node_with_a_new_disk_get_the_rejection_reason() -> None:
     """The peers are up, so "unreachable" alone would point the operator at the wrong nodes."""
     async with running_cluster() as cluster:
         await eventually(lambda: sees(cluster, 1, 2, 3) and sees(cluster, 2, 3))
@@ -77,9 +73,7 @@ async def test_callers_on_a_node_with_a_new_disk_get_the_rejection_reason(
             await cluster.nodes[3].group().propose("x")
 
 
-async def test_forgetting_a_store_that_is_still_there_costs_a_new_connection(
-    virtual_time: None,
-) -> None:
+async def test_forgetting_a_store_that_is_still_there_costs_a_new_connection() -> None:
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(100):
             await eventually(lambda: sees(cluster, 1, 2, 3))
@@ -93,12 +87,12 @@ async def test_forgetting_a_store_that_is_still_there_costs_a_new_connection(
 
 
 @pytest.mark.parametrize("is_open", [True, False])
-async def test_the_store_of_a_member_is_not_forgotten(virtual_time: None, is_open: bool) -> None:
+async def test_the_store_of_a_member_is_not_forgotten(is_open: bool) -> None:
     async with running_cluster(groups=12, lazy=True) as cluster:
         with trio.fail_after(100):
             if not is_open:
                 for node_id in cluster.node_ids:
-                    await cluster.stop(node_id)
+                    await cluster.stop(node_id, crash=True)
                 await cluster.start(1)
                 assert not cluster.nodes[1].up.groups
             manager = cluster.nodes[1].up
@@ -110,16 +104,14 @@ async def test_the_store_of_a_member_is_not_forgotten(virtual_time: None, is_ope
 
 
 @pytest.mark.parametrize("node_id", [1, 9, "2", None])
-async def test_only_the_store_of_a_peer_can_be_forgotten(virtual_time: None, node_id: int) -> None:
+async def test_only_the_store_of_a_peer_can_be_forgotten(node_id: int) -> None:
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(100):
             with pytest.raises(trioraft.ConfigError, match="not a peer"):
                 await cluster.nodes[1].up.forget_store(node_id)
 
 
-async def test_a_store_that_cannot_be_forgotten_stays_known(
-    virtual_time: None,
-) -> None:
+async def test_a_store_that_cannot_be_forgotten_stays_known() -> None:
     async def fail(call: DiskCall) -> None:
         if "node.toml" in call.path:
             raise OSError(errno.EIO, "broken")
@@ -139,9 +131,7 @@ async def test_a_store_that_cannot_be_forgotten_stays_known(
             assert not sees(cluster, 1, 3)
 
 
-async def test_a_store_can_be_forgotten_before_its_id_is_persisted(
-    virtual_time: None,
-) -> None:
+async def test_a_store_can_be_forgotten_before_its_id_is_persisted() -> None:
     """The disk is replaced before its store id was persisted. The pending write must be dropped."""
 
     async def fail(call: DiskCall) -> None:
@@ -168,9 +158,7 @@ async def test_a_store_can_be_forgotten_before_its_id_is_persisted(
             nursery.cancel_scope.cancel()
 
 
-async def test_requests_of_a_replaced_node_count_anew(
-    virtual_time: None,
-) -> None:
+async def test_requests_of_a_replaced_node_count_anew() -> None:
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(100):
             await eventually(lambda: sees(cluster, 1, 2, 3))
@@ -186,7 +174,7 @@ async def test_requests_of_a_replaced_node_count_anew(
 
 
 async def test_a_response_for_the_old_store_is_not_sent_to_the_new_one(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A new disk numbers incarnations and requests from 1 again, so a late response would be
     matched with the wrong request.
@@ -214,14 +202,12 @@ async def test_a_response_for_the_old_store_is_not_sent_to_the_new_one(
             assert manager.counters.messages_out == before + 1
 
 
-async def test_messages_are_ignored_until_the_new_store_connects(
-    virtual_time: None,
-) -> None:
+async def test_messages_are_ignored_until_the_new_store_connects() -> None:
     """A connection from the old store may still be open."""
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(100):
             await eventually(lambda: sees(cluster, 1, 2, 3))
-            await cluster.stop(3)
+            await cluster.stop(3, crash=True)
             manager = cluster.nodes[1].up
             await manager.forget_store(3)
             before = manager.counters.messages_in

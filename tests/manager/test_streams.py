@@ -56,9 +56,7 @@ class TailReader:
             self.entries[tailed.index] = tailed
 
 
-async def test_CL_8_a_tail_never_goes_back_over_restart_snapshot_and_partition(
-    virtual_time: None, seed: int
-) -> None:
+async def test_CL_8_a_tail_never_goes_back_over_restart_snapshot_and_partition(seed: int) -> None:
     async with running_cluster(seed=seed, group_config=SMALL) as cluster:
         with trio.fail_after(600):
             readers = {node_id: TailReader(node) for node_id, node in cluster.nodes.items()}
@@ -124,9 +122,7 @@ async def _propose_in_vain(node: SimNode, number: int) -> None:
         await node.group().propose(f"vain{number}")
 
 
-async def test_a_late_reader_gets_a_reset_to_the_snapshot(
-    virtual_time: None,
-) -> None:
+async def test_a_late_reader_gets_a_reset_to_the_snapshot() -> None:
     async with running_cluster(nodes=1, group_config=SMALL) as cluster:
         with trio.fail_after(120):
             node = await cluster.leader()
@@ -157,9 +153,7 @@ async def test_a_late_reader_gets_a_reset_to_the_snapshot(
                     node.group().tail(index)  # type: ignore[arg-type]  # bad input, on purpose
 
 
-async def test_changes_are_numbered_without_gaps_and_end_with_the_group(
-    virtual_time: None,
-) -> None:
+async def test_changes_are_numbered_without_gaps_and_end_with_the_group() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
             leader, other = await leader_and_other(cluster)
@@ -182,7 +176,7 @@ async def test_changes_are_numbered_without_gaps_and_end_with_the_group(
                 cluster.network.heal_all()
                 await trio.sleep(5)
                 for node_id in cluster.node_ids:
-                    await cluster.stop(node_id)
+                    await cluster.stop(node_id, crash=True)
             for changes in seen.values():
                 numbers = [change.number for change in changes]
                 terms = [change.term for change in changes]
@@ -208,9 +202,7 @@ async def test_changes_are_numbered_without_gaps_and_end_with_the_group(
             assert rest == seen[leader.node_id][-1:], "how it was last, and the end"
 
 
-async def test_a_slow_reader_misses_the_oldest_changes_and_sees_a_gap(
-    virtual_time: None,
-) -> None:
+async def test_a_slow_reader_misses_the_oldest_changes_and_sees_a_gap() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(600):
             leader, other = await leader_and_other(cluster)

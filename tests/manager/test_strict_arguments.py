@@ -27,8 +27,6 @@ from trioraft._features import FEATURE_LEVEL
 from trioraft.replicated import Calls, call_by_name, calls_of
 from trioraft.testing import raft_cluster
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
-
 ID = UUID(int=1)
 
 

@@ -14,8 +14,6 @@ from trioraft.objects import Map
 from trioraft.replicated import calls_of
 from trioraft.testing import raft_cluster
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
-
 
 @dataclass
 class Account:
@@ -58,6 +56,7 @@ def warnings_of(node):
     return [each for each in node.machines[1]._trioraft_warnings() if "strict" in each]
 
 
+@pytest.mark.usefixtures("crashes")
 @pytest.mark.parametrize("how", ["quit", "crash"])
 async def test_a_rolling_deploy_adds_the_keyword_and_is_rolled_back(how):
     code = dict.fromkeys((1, 2, 3), Old)

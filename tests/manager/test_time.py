@@ -33,9 +33,7 @@ def wrong(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     return ahead
 
 
-async def test_time_is_equal_on_all_replicas_and_does_not_go_back_with_the_clocks(
-    virtual_time: None,
-) -> None:
+async def test_time_is_equal_on_all_replicas_and_does_not_go_back_with_the_clocks() -> None:
     config = GroupConfig(snapshot_entries=20, keep_entries=5)
     begun = time.time()
     with trio.fail_after(300):
@@ -48,7 +46,7 @@ async def test_time_is_equal_on_all_replicas_and_does_not_go_back_with_the_clock
 
             await write(30)
             for node_id in cluster.node_ids:
-                await cluster.stop(node_id)
+                await cluster.stop(node_id, crash=True)
             wall_clock_skew.set(-HOUR)  # the nodes inherit it
             await cluster.start()
             await write(30)
@@ -60,6 +58,7 @@ async def test_time_is_equal_on_all_replicas_and_does_not_go_back_with_the_clock
             assert times[-1] - times[-2] == pytest.approx(90, abs=1), "a tenth slower"
 
 
+@pytest.mark.real
 async def test_a_node_notices_that_its_clock_was_set(
     mock_clock: trio.testing.MockClock, wrong: list[float]
 ) -> None:

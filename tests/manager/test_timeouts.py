@@ -47,9 +47,7 @@ def leave_alone(cluster: Cluster, *node_ids: int) -> None:
 
 
 @pytest.mark.parametrize("at", ["leader", "other"])
-async def test_calls_time_out_when_the_leader_loses_its_majority(
-    virtual_time: None, at: str
-) -> None:
+async def test_calls_time_out_when_the_leader_loses_its_majority(at: str) -> None:
     async with running_cluster(nodes=5, machine=Shelf) as cluster:
         with trio.fail_after(100):
             leader, other = await leader_and_other(cluster)
@@ -86,9 +84,7 @@ async def test_calls_time_out_when_the_leader_loses_its_majority(
             assert [len(driver_of(one.group()).proposals) for one in cluster.running()] == [0] * 5
 
 
-async def test_calls_time_out_when_the_leader_disk_hangs(
-    virtual_time: None,
-) -> None:
+async def test_calls_time_out_when_the_leader_disk_hangs() -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(100):
             leader, other = await leader_and_other(cluster)
@@ -120,9 +116,7 @@ async def test_calls_time_out_when_the_leader_disk_hangs(
             assert sorted(await cluster.settle()) == sorted(errors), "once each"
 
 
-async def test_calls_report_a_full_disk_on_the_leader(
-    virtual_time: None,
-) -> None:
+async def test_calls_report_a_full_disk_on_the_leader() -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(100):
             leader, other = await leader_and_other(cluster)
@@ -156,7 +150,7 @@ class Stuck(Shelf):
 
 @pytest.mark.parametrize("at", ["leader", "other"])
 async def test_calls_time_out_when_the_leader_state_machine_hangs(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch, at: str
+    monkeypatch: pytest.MonkeyPatch, at: str
 ) -> None:
     async with running_cluster(machine=Stuck) as cluster:
         with trio.fail_after(100):
@@ -192,9 +186,7 @@ async def test_calls_time_out_when_the_leader_state_machine_hangs(
             assert not leader.group()._applier.has_callers
 
 
-async def test_follower_reads_report_a_hung_state_machine(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_follower_reads_report_a_hung_state_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     async with running_cluster(machine=Stuck) as cluster:
         with trio.fail_after(100):
             leader, other = await leader_and_other(cluster)
@@ -216,9 +208,7 @@ async def test_follower_reads_report_a_hung_state_machine(
             assert await other.group().read("count", level="follower") == 1
 
 
-async def test_a_follower_that_is_cut_off_in_the_middle_of_a_read(
-    virtual_time: None,
-) -> None:
+async def test_a_follower_that_is_cut_off_in_the_middle_of_a_read() -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(100):
             leader, other = await leader_and_other(cluster)
@@ -238,9 +228,7 @@ async def test_a_follower_that_is_cut_off_in_the_middle_of_a_read(
 
 
 @pytest.mark.parametrize("call", ["propose", "read"])
-async def test_calls_wait_out_the_election_after_a_leader_crash(
-    virtual_time: None, call: str
-) -> None:
+async def test_calls_wait_out_the_election_after_a_leader_crash(call: str) -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(100):
             leader, other = await leader_and_other(cluster)
@@ -268,9 +256,7 @@ async def errors_in_a_loop(call: Callable[[], Awaitable[Any]]) -> list[RaftError
     return errors
 
 
-async def test_immediate_retries_do_not_spin_without_a_leader(
-    virtual_time: None,
-) -> None:
+async def test_immediate_retries_do_not_spin_without_a_leader() -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(100):
             leader, other = await leader_and_other(cluster)
@@ -287,7 +273,7 @@ async def test_immediate_retries_do_not_spin_without_a_leader(
 
 
 async def test_immediate_retries_do_not_spin_on_a_full_queue(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(100):
@@ -308,9 +294,7 @@ async def test_immediate_retries_do_not_spin_on_a_full_queue(
             assert all(type(error) is ChangeRefusedError for error in errors)
 
 
-async def test_a_node_without_a_connection_to_the_leader_waits_for_one(
-    virtual_time: None,
-) -> None:
+async def test_a_node_without_a_connection_to_the_leader_waits_for_one() -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(100):
             leader, other = await leader_and_other(cluster)
@@ -340,9 +324,7 @@ async def test_a_node_without_a_connection_to_the_leader_waits_for_one(
             assert "they follow a leader that it cannot reach" in str(errors[-1])
 
 
-async def test_a_former_leader_without_the_group_is_not_retried_repeatedly(
-    virtual_time: None,
-) -> None:
+async def test_a_former_leader_without_the_group_is_not_retried_repeatedly() -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(100):
             leader, other = await leader_and_other(cluster)
@@ -352,9 +334,7 @@ async def test_a_former_leader_without_the_group_is_not_retried_repeatedly(
             assert other.up.counters.forwards - forwards <= 2
 
 
-async def test_calls_during_and_after_the_removal_of_the_leader(
-    virtual_time: None,
-) -> None:
+async def test_calls_during_and_after_the_removal_of_the_leader() -> None:
     async with running_cluster(nodes=4, machine=Shelf) as cluster:
         with trio.fail_after(200):
             leader, other = await leader_and_other(cluster)
@@ -395,9 +375,7 @@ async def test_calls_during_and_after_the_removal_of_the_leader(
                 )
 
 
-async def test_errors_report_a_group_that_is_not_open_on_a_majority(
-    virtual_time: None,
-) -> None:
+async def test_errors_report_a_group_that_is_not_open_on_a_majority() -> None:
     async with running_cluster(nodes=3, members=(1,), groups=1, machine=Shelf) as cluster:
         with trio.fail_after(100):
             group = await cluster.nodes[1].up.add_group(5, members={1, 2, 3})
@@ -414,9 +392,7 @@ async def test_errors_report_a_group_that_is_not_open_on_a_majority(
             )
 
 
-async def test_immediate_retries_do_not_spin_on_a_removed_replica(
-    virtual_time: None,
-) -> None:
+async def test_immediate_retries_do_not_spin_on_a_removed_replica() -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(300):
             leader, _ = await leader_and_other(cluster)
@@ -441,9 +417,7 @@ async def test_immediate_retries_do_not_spin_on_a_removed_replica(
                 assert 45 <= len(errors) <= 100
 
 
-async def test_callers_that_wait_for_a_leader_are_bounded(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_callers_that_wait_for_a_leader_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("trioraft.group._requests.WAITING_MAX", 1)
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(100):

@@ -41,6 +41,8 @@ from trioraft.transport import Credentials
 
 from .cluster import Events
 
+pytestmark = pytest.mark.real
+
 SECRET = b"a word that no one else may read"
 
 
@@ -271,7 +273,7 @@ async def test_a_cluster_goes_from_plain_text_to_tls(tmp_path: Path) -> None:
                         for other in others:
                             clients.start_soon(load.client, other)
                         await load.wait(10)
-                        await cluster.stop(number)
+                        await cluster.stop(number, crash=True)
                         await load.wait(10)
                         await cluster.start(number, tls, insecure=insecure)
                         await cluster.wait_lanes()

@@ -9,6 +9,7 @@ from functools import partial
 
 import pytest
 import trio
+from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -30,10 +31,13 @@ from .cluster import running_cluster
 CALLS = BATCH_CALLS_MAX + 12
 """More than fit into one batch."""
 
+NO_RESOURCE = Resource.get_empty()
+"""The default one is detected in threads."""
+
 
 class Traces:
     def __init__(self):
-        self.exporter, provider = InMemorySpanExporter(), TracerProvider()
+        self.exporter, provider = InMemorySpanExporter(), TracerProvider(resource=NO_RESOURCE)
         provider.add_span_processor(SimpleSpanProcessor(self.exporter))
         self.tracer = provider.get_tracer("test")
 
@@ -68,7 +72,7 @@ class Traces:
 
 
 @pytest.fixture
-def traces(virtual_time, monkeypatch, caplog):
+def traces(monkeypatch, caplog):
     monkeypatch.setattr(_batches, "_QUERY_SECONDS", 60)
     yield Traces()
     assert not [each for each in caplog.get_records("call") if "opentelemetry" in each.name]
@@ -133,7 +137,7 @@ async def test_each_call_of_a_client_starts_a_trace(traces):
 
 
 async def test_a_call_that_is_not_sampled_has_no_spans(traces):
-    tracers = [traces.tracer, TracerProvider(ALWAYS_OFF).get_tracer("test")]
+    tracers = [traces.tracer, TracerProvider(ALWAYS_OFF, NO_RESOURCE).get_tracer("test")]
     async with traces.cluster(Board) as (_, _, follower):
         await (board := follower.group().machine).pin(0)
 
@@ -165,7 +169,7 @@ async def test_groups_that_share_a_connection_keep_their_parents(traces):
 async def test_a_tracer_on_one_side_sees_each_call(traces, untraced, name):
     async with traces.cluster(Queue) as (cluster, leader, follower):
         node_id, cluster.tracer = (leader if untraced == "leader" else follower).node_id, None
-        await cluster.quit(node_id)
+        await cluster.quit(node_id, crash=True)
         await cluster.start(node_id)
         await trio.sleep(5)
         if (current := await cluster.leader()) is not leader:

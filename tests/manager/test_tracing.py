@@ -6,6 +6,7 @@ import pytest
 import trio
 import trio.testing
 from opentelemetry import trace
+from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -17,6 +18,9 @@ from trioraft.group import Waiter
 from trioraft.group._tracing import Stages, TracedToken
 
 from .cluster import Cluster, propose_until_done, running_cluster
+
+NO_RESOURCE = Resource.get_empty()
+"""The default one is detected in threads."""
 
 
 async def trace_one(cluster: Cluster, spans: InMemorySpanExporter, tracer: trace.Tracer) -> str:
@@ -38,10 +42,8 @@ def by_name(spans: InMemorySpanExporter, trace_id: str) -> dict[str, ReadableSpa
     }
 
 
-async def test_the_spans_of_a_forwarded_command_are_one_trace(
-    virtual_time: None,
-) -> None:
-    spans, provider = InMemorySpanExporter(), TracerProvider()
+async def test_the_spans_of_a_forwarded_command_are_one_trace() -> None:
+    spans, provider = InMemorySpanExporter(), TracerProvider(resource=NO_RESOURCE)
     provider.add_span_processor(SimpleSpanProcessor(spans))
     tracer = provider.get_tracer("test")
     with trio.fail_after(300):
@@ -65,7 +67,9 @@ def test_an_entry_that_is_committed_late_has_no_span_any_more(
 ) -> None:
     taken = list[Entry]()
     stages = Stages(lambda token, at: None, taken.extend)
-    token = TracedToken(Waiter(), TracerProvider().get_tracer("test").start_span("lead"))
+    token = TracedToken(
+        Waiter(), TracerProvider(resource=NO_RESOURCE).get_tracer("test").start_span("lead")
+    )
     stages.accepted(token, EntryId(1, 5))
     token.fail(BusyError("it takes too long"))
     entry = Entry(5, 1, EntryKind.COMMAND, b"")
@@ -75,7 +79,7 @@ def test_an_entry_that_is_committed_late_has_no_span_any_more(
 
 
 def test_a_span_ends_with_the_error_of_its_request() -> None:
-    spans, provider = InMemorySpanExporter(), TracerProvider()
+    spans, provider = InMemorySpanExporter(), TracerProvider(resource=NO_RESOURCE)
     provider.add_span_processor(SimpleSpanProcessor(spans))
     waiter = Waiter()
     token = TracedToken(waiter, provider.get_tracer("test").start_span("lead"))

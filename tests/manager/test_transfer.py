@@ -29,7 +29,7 @@ async def leader_and_others(cluster: Cluster) -> tuple[SimNode, list[SimNode]]:
 
 
 @pytest.mark.parametrize("asked", ["the leader", "the target", "another"])
-async def test_a_transfer_takes_round_trips_and_no_timeout(virtual_time: None, asked: str) -> None:
+async def test_a_transfer_takes_round_trips_and_no_timeout(asked: str) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
             leader, (target, another) = await leader_and_others(cluster)
@@ -41,18 +41,14 @@ async def test_a_transfer_takes_round_trips_and_no_timeout(virtual_time: None, a
             assert await propose_until_done(lambda: leader.group().propose("second")) == 2
 
 
-async def test_a_transfer_without_a_target_picks_a_follower(
-    virtual_time: None,
-) -> None:
+async def test_a_transfer_without_a_target_picks_a_follower() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
             leader, rest = await leader_and_others(cluster)
             assert await leader.group().transfer_leadership() in {node.node_id for node in rest}
 
 
-async def test_LT_1_a_target_that_lags_is_caught_up_first(
-    virtual_time: None,
-) -> None:
+async def test_LT_1_a_target_that_lags_is_caught_up_first() -> None:
     async with running_cluster(group_config=GroupConfig(keep_entries=0)) as cluster:
         with trio.fail_after(120):
             leader, (target, _) = await leader_and_others(cluster)
@@ -73,9 +69,7 @@ async def test_LT_1_a_target_that_lags_is_caught_up_first(
             await eventually(lambda: len(target.machines[1].commands) == 101)
 
 
-async def test_LT_4_invalid_targets_are_rejected_and_nothing_changes(
-    virtual_time: None,
-) -> None:
+async def test_LT_4_invalid_targets_are_rejected_and_nothing_changes() -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         with trio.fail_after(120):
             leader, (follower, dead) = await leader_and_others(cluster)
@@ -101,9 +95,7 @@ async def test_LT_4_invalid_targets_are_rejected_and_nothing_changes(
             assert leader.group().status().term == term
 
 
-async def test_LT_8_under_load_nothing_is_lost_and_nothing_applied_twice(
-    virtual_time: None,
-) -> None:
+async def test_LT_8_under_load_nothing_is_lost_and_nothing_applied_twice() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(120):
             leader, rest = await leader_and_others(cluster)
@@ -140,9 +132,7 @@ async def test_LT_8_under_load_nothing_is_lost_and_nothing_applied_twice(
             assert set(acknowledged) <= set(commands) <= {*acknowledged, *unknown}
 
 
-async def test_a_stopping_node_transfers_leadership_first(
-    virtual_time: None,
-) -> None:
+async def test_a_stopping_node_transfers_leadership_first() -> None:
     async with running_cluster(groups=20) as cluster:
         with trio.fail_after(120):
             for group_id in cluster.group_ids:
@@ -150,16 +140,14 @@ async def test_a_stopping_node_transfers_leadership_first(
             leader = await cluster.leader()
             led = [group.id for group in leader.up.groups.values() if group.is_leader]
             start = trio.current_time()
-            await cluster.quit(leader.node_id)
+            await cluster.quit(leader.node_id, crash=True)
             for group_id in led:
                 successor = await cluster.leader(group_id)
                 await propose_until_done(lambda g=group_id, n=successor: n.group(g).propose("y"))  # type: ignore[misc]  # bound now
             assert trio.current_time() - start < 1.0, "an election timeout has passed"
 
 
-async def test_hand_over_skips_groups_that_another_node_now_leads(
-    virtual_time: None,
-) -> None:
+async def test_hand_over_skips_groups_that_another_node_now_leads() -> None:
     """Leadership can change between planning the transfers and starting each one."""
     async with running_cluster() as cluster:
         with trio.fail_after(60):
@@ -169,35 +157,31 @@ async def test_hand_over_skips_groups_that_another_node_now_leads(
             assert leader.group().is_leader
 
 
-async def test_a_node_stays_not_live_after_announcing_its_shutdown(
-    virtual_time: None,
-) -> None:
+async def test_a_node_stays_not_live_after_announcing_its_shutdown() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
             leader, rest = await leader_and_others(cluster)
             await trio.sleep(2)
             for node in rest:
                 node.events.seen.clear()
-            await cluster.quit(leader.node_id)
+            await cluster.quit(leader.node_id, crash=True)
             await trio.sleep(3)
             for node in rest:
                 assert node.events.of(PeerLiveness) == [PeerLiveness(leader.node_id, False)]
 
 
-async def test_a_node_shuts_down_even_if_its_peers_are_dead(
-    virtual_time: None,
-) -> None:
+async def test_a_node_shuts_down_even_if_its_peers_are_dead() -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
             leader, rest = await leader_and_others(cluster)
             await cluster.crash(*[node.node_id for node in rest])
             start = trio.current_time()
-            await cluster.quit(leader.node_id)
+            await cluster.quit(leader.node_id, crash=True)
             assert trio.current_time() - start < 7.0
 
 
 class TestBalance:
-    async def test_leaders_spread_over_the_nodes(self, virtual_time: None) -> None:
+    async def test_leaders_spread_over_the_nodes(self) -> None:
         async with running_cluster(groups=9) as cluster:
             with trio.fail_after(120):
                 await gather_at(cluster, 1)
@@ -206,7 +190,7 @@ class TestBalance:
                 await eventually(lambda: leading(cluster) == [3, 3, 3])
                 assert await cluster.nodes[1].up.balance_leaders() == {}
 
-    async def test_leaders_move_to_their_preferred_nodes(self, virtual_time: None) -> None:
+    async def test_leaders_move_to_their_preferred_nodes(self) -> None:
         async with running_cluster(groups=6) as cluster:
             with trio.fail_after(120):
                 await gather_at(cluster, 1)
@@ -222,7 +206,7 @@ class TestBalance:
                 )
                 assert moved == dict.fromkeys(cluster.group_ids, 1), "the first that is there"
 
-    async def test_bad_preferences_are_rejected(self, virtual_time: None) -> None:
+    async def test_bad_preferences_are_rejected(self) -> None:
         async with running_cluster(nodes=1) as cluster:
             with trio.fail_after(30):
                 for prefer in ({1: "2"}, {1: [2, "3"]}, {1: 2}):

@@ -33,9 +33,7 @@ def told(cluster: Cluster, node_id: int) -> list[str]:
     return [str(event) for event in cluster.nodes[node_id].events.of(ReplicaMismatch)]
 
 
-async def test_both_sides_report_their_initial_voters(
-    virtual_time: None, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_both_sides_report_their_initial_voters(caplog: pytest.LogCaptureFixture) -> None:
     async with begun_with({1}, {1, 2, 3}, {1, 2, 3}) as cluster:
         one, two = (cluster.nodes[node_id].group() for node_id in (1, 2))
         for number in range(5):
@@ -60,9 +58,7 @@ async def test_both_sides_report_their_initial_voters(
         assert len(told(cluster, 1)) <= 2, "once a minute for each node"
 
 
-async def test_overlapping_initial_voters_do_not_merge_the_groups(
-    virtual_time: None,
-) -> None:
+async def test_overlapping_initial_voters_do_not_merge_the_groups() -> None:
     """Each group has a majority, and nodes 1 to 3 are initial voters of both."""
     five = {1, 2, 3, 4, 5}
     async with begun_with({1, 2, 3}, {1, 2, 3}, five, five, five) as cluster:
@@ -76,9 +72,7 @@ async def test_overlapping_initial_voters_do_not_merge_the_groups(
         assert machines[3] == machines[4] == machines[5] == ["large-0", "large-1", "large-2"]
 
 
-async def test_a_node_that_bootstrapped_its_own_group_cannot_be_added(
-    virtual_time: None,
-) -> None:
+async def test_a_node_that_bootstrapped_its_own_group_cannot_be_added() -> None:
     async with begun_with({1}, {2}) as cluster:
         one, two = (node.group() for node in cluster.nodes.values())
         await two.propose("kept")
@@ -96,9 +90,7 @@ async def test_a_node_that_bootstrapped_its_own_group_cannot_be_added(
         assert one.status().mismatches == {}
 
 
-async def test_an_initial_voter_can_discard_its_group_and_join_the_other(
-    virtual_time: None,
-) -> None:
+async def test_an_initial_voter_can_discard_its_group_and_join_the_other() -> None:
     """The other group lists it as an initial voter, whose replica number cannot be reused."""
     async with begun_with({1}, {1, 2, 3}, {1, 2, 3}) as cluster:
         two = cluster.nodes[2].group()
@@ -116,9 +108,7 @@ async def test_an_initial_voter_can_discard_its_group_and_join_the_other(
         assert cluster.nodes[leader].group().status().mismatches == {}
 
 
-async def test_callers_on_both_sides_get_the_reason(
-    virtual_time: None,
-) -> None:
+async def test_callers_on_both_sides_get_the_reason() -> None:
     """Neither list of voters was bootstrapped by a majority of its nodes."""
     async with begun_with({1, 2}, {1, 2, 3}, set()) as cluster:
         for node_id in (1, 2):
@@ -137,9 +127,7 @@ async def test_callers_on_both_sides_get_the_reason(
         assert await cluster.nodes[1].group().propose("begun anew") == 1
 
 
-async def test_a_group_cannot_add_a_replica_that_joined_the_other(
-    virtual_time: None,
-) -> None:
+async def test_a_group_cannot_add_a_replica_that_joined_the_other() -> None:
     async with begun_with({1}, {2}, set()) as cluster:
         one, two = (cluster.nodes[node_id].group() for node_id in (1, 2))
         await cluster.join(3)
@@ -152,9 +140,7 @@ async def test_a_group_cannot_add_a_replica_that_joined_the_other(
         assert cluster.nodes[1].machines[1].commands == ["one", "more"]
 
 
-async def test_a_group_continues_without_a_replica_with_an_implausible_term(
-    virtual_time: None,
-) -> None:
+async def test_a_group_continues_without_a_replica_with_an_implausible_term() -> None:
     all_three = {1, 2, 3}
     async with begun_with(all_three, all_three, all_three) as cluster:
         leader = await cluster.leader()

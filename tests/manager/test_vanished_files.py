@@ -34,11 +34,12 @@ async def shown(cluster: Cluster) -> list[object]:
     return []
 
 
+@pytest.mark.usefixtures("crashes")
 @pytest.mark.parametrize(
     ("is_orderly", "snapshot_entries"), [(False, 10), *slow((True, 10), (False, 1000))]
 )
 async def test_what_vanishes_from_one_disk_of_three(
-    is_orderly: bool, snapshot_entries: int, virtual_time: None
+    is_orderly: bool, snapshot_entries: int
 ) -> None:
     commands = [f"{number} {'x' * 300}" for number in range(40)]
     config = GroupConfig(snapshot_entries=snapshot_entries, keep_entries=5)
@@ -53,8 +54,8 @@ async def test_what_vanishes_from_one_disk_of_three(
                 await (await cluster.leader(among={1, 2})).group().propose(command)
             await cluster.settle()
             if is_orderly:
-                await cluster.quit(2)
-                await cluster.quit(1)
+                await cluster.quit(2, crash=True)
+                await cluster.quit(1, crash=True)
             else:
                 await cluster.crash(1, 2)
         disks = {node_id: node.disk for node_id, node in cluster.nodes.items()}

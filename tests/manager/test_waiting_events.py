@@ -25,9 +25,7 @@ class Digested(Journal):
         return str(len(self.commands)).encode()
 
 
-async def test_a_sole_voter_does_not_wait_for_its_learner(
-    virtual_time: None,
-) -> None:
+async def test_a_sole_voter_does_not_wait_for_its_learner() -> None:
     async with running_cluster(nodes=2, members=[1]) as cluster:
         with trio.fail_after(60):
             leader = (await cluster.leader()).group()
@@ -42,9 +40,7 @@ async def test_a_sole_voter_does_not_wait_for_its_learner(
 
 
 @pytest.mark.parametrize("delay", [0.001, 0.15])
-async def test_followers_of_an_idle_group_soon_apply_its_last_entry(
-    virtual_time: None, delay: float
-) -> None:
+async def test_followers_of_an_idle_group_soon_apply_its_last_entry(delay: float) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
             leader = await cluster.leader()
@@ -60,9 +56,7 @@ async def test_followers_of_an_idle_group_soon_apply_its_last_entry(
             assert trio.current_time() - start < 3 * delay + H + 0.02
 
 
-async def test_a_busy_leader_compares_replicas_in_time(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_busy_leader_compares_replicas_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
     async with running_cluster(machine=Digested) as cluster:
         with trio.fail_after(60):
             leader = await cluster.leader()
@@ -82,9 +76,7 @@ async def test_a_busy_leader_compares_replicas_in_time(
             assert max(late) <= 10
 
 
-async def test_timely_responses_are_processed_before_caller_timeouts(
-    virtual_time: None,
-) -> None:
+async def test_timely_responses_are_processed_before_caller_timeouts() -> None:
     """The response arrives while the process is paused."""
     config = MultiRaftConfig(forward_timeout=0.5)
     async with running_cluster(config=config) as cluster:
@@ -115,7 +107,7 @@ async def test_timely_responses_are_processed_before_caller_timeouts(
 
 
 async def test_a_failure_at_a_deadline_stops_this_group_and_no_other(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with running_cluster(groups=2) as cluster:
         with trio.fail_after(60):
@@ -130,9 +122,7 @@ async def test_a_failure_at_a_deadline_stops_this_group_and_no_other(
             await leader.group(2).propose("y")
 
 
-async def test_a_write_that_commits_an_entry_triggers_apply_immediately(
-    virtual_time: None,
-) -> None:
+async def test_a_write_that_commits_an_entry_triggers_apply_immediately() -> None:
     """For a sole voter, the local write is the last thing that an entry waits for."""
     async with running_cluster(nodes=1) as cluster:
         with trio.fail_after(60):

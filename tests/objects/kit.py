@@ -65,7 +65,7 @@ class ObjectCluster(Cluster):
         self.faults: list[str] = []
         """The injected faults, with timestamps."""
         self._queue = trio.lowlevel.current_task()._runner.runq  # no public API
-        assert isinstance(self._queue, RunQueue), "the test needs the fixture `virtual_time`"
+        assert isinstance(self._queue, RunQueue), "the test must run in virtual time"
 
     def object(self, node_id: int) -> Any:
         """Return the object of a running node."""

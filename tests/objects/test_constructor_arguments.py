@@ -10,8 +10,6 @@ from tests.manager.placement.test_placement import placing, settle
 from trioraft import PlacementConfig
 from trioraft.objects import Queue, Semaphore
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
-
 
 def queue_with(arguments):
     class Mails(Queue):

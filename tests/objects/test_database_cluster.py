@@ -99,9 +99,7 @@ async def kill(cluster: Cluster, node_id: int) -> None:
     await done.wait()
 
 
-async def test_each_command_is_applied_once_while_nodes_are_killed(
-    virtual_time: None, options: dict[str, Any]
-) -> None:
+async def test_each_command_is_applied_once_while_nodes_are_killed(options: dict[str, Any]) -> None:
     config = GroupConfig(snapshot_entries=40, keep_entries=5)
     async with running_cluster(**options, group_config=config) as cluster:
         answers: dict[tuple[int, int], int | None] = {}
@@ -134,7 +132,7 @@ async def test_each_command_is_applied_once_while_nodes_are_killed(
 
 
 async def test_a_lagging_or_wiped_replica_is_restored_from_a_snapshot(
-    virtual_time: None, options: dict[str, Any]
+    options: dict[str, Any],
 ) -> None:
     """The replica first lags, and then loses its files, as if removed after corruption."""
     config = GroupConfig(snapshot_entries=20, keep_entries=0)
@@ -144,7 +142,7 @@ async def test_a_lagging_or_wiped_replica_is_restored_from_a_snapshot(
             behind = next(node for node in cluster.running() if node is not leader)
             path = orders(behind).database_path
             assert await orders(behind).add(0, 0) == 1
-            await cluster.stop(behind.node_id)
+            await cluster.stop(behind.node_id, crash=True)
             for number in range(60):
                 await orders(leader).add(1, number)
             await leader.group().snapshot()
@@ -153,13 +151,14 @@ async def test_a_lagging_or_wiped_replica_is_restored_from_a_snapshot(
             assert orders(behind).database_path == path.with_name("2.db")
             assert not path.exists()
 
-            await cluster.stop(behind.node_id)
+            await cluster.stop(behind.node_id, crash=True)
             shutil.rmtree(path.parent)
             await cluster.start(behind.node_id)
             assert len(await settle(cluster)) == 61
             assert await orders(behind).add(2, 0) == 62
 
 
+@pytest.mark.real
 async def test_a_query_does_not_block_commands(options: dict[str, Any]) -> None:
     config = MultiRaftConfig(heartbeat_interval=0.02, election_timeout=0.2)
     async with running_cluster(**options, nodes=1, config=config) as cluster:
@@ -184,7 +183,7 @@ async def test_a_query_does_not_block_commands(options: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("caller", ["leader", "follower", "client"])
 async def test_a_query_may_outlast_the_forward_timeout(
-    virtual_time: None, options: dict[str, Any], caller: str
+    options: dict[str, Any], caller: str
 ) -> None:
     """Otherwise the call would restart the query forever, and never return."""
     REPORTS.clear()
@@ -206,9 +205,7 @@ async def test_a_query_may_outlast_the_forward_timeout(
     assert paths == REPORTS
 
 
-async def test_a_group_waits_for_space(
-    virtual_time: None, options: dict[str, Any], caplog: Any
-) -> None:
+async def test_a_group_waits_for_space(options: dict[str, Any], caplog: Any) -> None:
     async with running_cluster(**options, nodes=1) as cluster:
         with trio.fail_after(60):
             node = await cluster.leader()
@@ -237,7 +234,7 @@ async def test_a_group_waits_for_space(
             assert node.group().failure is None
 
 
-async def test_a_client_uses_the_same_class(virtual_time: None, options: dict[str, Any]) -> None:
+async def test_a_client_uses_the_same_class(options: dict[str, Any]) -> None:
     async with running_cluster(**options) as cluster:
         with trio.fail_after(60):
             await cluster.leader()
@@ -268,9 +265,7 @@ async def test_an_external_writer_delays_the_group_without_stopping_it(
             assert await orders(node).add(0, 2) == 3
 
 
-async def test_a_large_database_is_copied_once_the_log_is_as_large(
-    virtual_time: None, options: dict[str, Any]
-) -> None:
+async def test_a_large_database_is_copied_once_the_log_is_as_large(options: dict[str, Any]) -> None:
     """The state machine does not need a snapshot to restart, so snapshots can be rare."""
     config = GroupConfig(snapshot_entries=10)
     async with running_cluster(**options, nodes=1, group_config=config) as cluster:
@@ -306,7 +301,6 @@ def register(state: str, call: TimedCall) -> list[str]:
 
 
 async def test_commands_and_queries_are_linearizable_while_nodes_fail(
-    virtual_time: None,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     seed: int,
@@ -368,14 +362,13 @@ async def test_the_node_keeps_the_files_and_removes_them_with_the_group(tmp_path
                 nursery.cancel_scope.cancel()
 
 
-async def test_a_node_without_a_disk_needs_an_explicit_database_directory(
-    virtual_time: None,
-) -> None:
+async def test_a_node_without_a_disk_needs_an_explicit_database_directory() -> None:
     async with running_cluster(nodes=1) as cluster:
         with pytest.raises(ConfigError, match=r"the Orders of group 5 .* pass one, as in Orders"):
             await cluster.nodes[1].up.add_group(5, Orders(), members={1})
 
 
+@pytest.mark.real
 async def test_no_caller_has_a_result_before_it_is_stored(
     options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

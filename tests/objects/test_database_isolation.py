@@ -18,6 +18,8 @@ from trioraft import ConfigError, MultiRaftConfig, RaftError
 from trioraft.objects import ReplicatedDatabase, _database, command, query
 from trioraft.objects._sqlite import _interrupt
 
+pytestmark = pytest.mark.real
+
 COUNT = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT bound())"
 ENDLESS = f"{COUNT} SELECT count(*) FROM n"
 FILL = f"INSERT INTO notes {COUNT} SELECT count(*) FROM n"

@@ -60,9 +60,7 @@ async def node(base, network, node_id, members):
         yield await manager.add_group(1, Family(), members=members)
 
 
-async def test_a_table_rebuild_waits_for_level_1_and_keeps_the_children(
-    virtual_time: None, tmp_path
-):
+async def test_a_table_rebuild_waits_for_level_1_and_keeps_the_children(tmp_path):
     with trio.fail_after(60):
         with patch("trioraft._features.FEATURE_LEVEL", 0):
             async with node(tmp_path, trioraft.MemoryNetwork(), 1, {1}) as group:
@@ -74,9 +72,7 @@ async def test_a_table_rebuild_waits_for_level_1_and_keeps_the_children(
             assert await group.machine.children() == 1
 
 
-async def test_a_restarted_database_knows_its_level_without_a_new_entry(
-    virtual_time: None, tmp_path
-):
+async def test_a_restarted_database_knows_its_level_without_a_new_entry(tmp_path):
     network = trioraft.MemoryNetwork()
     with trio.fail_after(60):
         async with node(tmp_path, network, 1, {1, 2}) as group, node(tmp_path, network, 2, {1, 2}):
@@ -87,9 +83,7 @@ async def test_a_restarted_database_knows_its_level_without_a_new_entry(
             assert calls_of(group.machine).state.level == FEATURE_LEVEL
 
 
-async def test_a_failed_migration_stays_failed_when_a_corrected_script_replays_the_log(
-    virtual_time: None, tmp_path
-):
+async def test_a_failed_migration_stays_failed_when_a_corrected_script_replays_the_log(tmp_path):
     broken = {**Family.schema, 2: "ALTER TABLE missing ADD COLUMN note"}
     with trio.fail_after(60):
         with patch.object(Family, "schema", broken):
@@ -127,7 +121,7 @@ def test_the_schema_may_be_set_on_the_instance(tmp_path):
         (" ON DELETE CASCADE", r"foreign key from a\.up to a with the action CASCADE"),
     ],
 )
-async def test_an_import_cannot_drop_a_constraint(virtual_time: None, tmp_path, left_out, expected):
+async def test_an_import_cannot_drop_a_constraint(tmp_path, left_out, expected):
     script = (
         "CREATE TABLE a (id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE,"
         " up REFERENCES a ON DELETE CASCADE);"
@@ -157,9 +151,7 @@ async def test_a_database_that_is_no_longer_used_closes_its_files(tmp_path):
     assert open_files() == []
 
 
-async def test_a_generated_value_of_another_type_does_not_prevent_snapshots(
-    virtual_time: None, tmp_path
-):
+async def test_a_generated_value_of_another_type_does_not_prevent_snapshots(tmp_path):
     script = "CREATE TABLE t (a ANY, b INT AS (a) VIRTUAL) STRICT; INSERT INTO t VALUES ('text');"
     with contextlib.closing(sqlite3.connect(":memory:")) as plain:
         try:

@@ -89,7 +89,7 @@ def make_source(path: Path, more: str = "") -> Path:
 
 @pytest.mark.parametrize("form", ["file", "dump"])
 async def test_an_import_larger_than_an_entry_reaches_all_replicas(
-    virtual_time: None, options: dict[str, Any], tmp_path: Path, form: str
+    options: dict[str, Any], tmp_path: Path, form: str
 ) -> None:
     path = source = make_source(tmp_path / "old.db")
     if form == "dump":
@@ -121,7 +121,7 @@ async def test_an_import_larger_than_an_entry_reaches_all_replicas(
 
 
 async def test_an_import_that_fails_changes_nothing(
-    virtual_time: None, options: dict[str, Any], tmp_path: Path
+    options: dict[str, Any], tmp_path: Path
 ) -> None:
     good = make_source(tmp_path / "good")
     (tmp_path / "truncated").write_text(f"BEGIN; {TABLES}")
@@ -163,9 +163,7 @@ async def test_an_import_that_fails_changes_nothing(
             assert dump(files.database_path) == dump(good)
 
 
-async def test_vacuum_and_analyze_among_other_commands(
-    virtual_time: None, options: dict[str, Any]
-) -> None:
+async def test_vacuum_and_analyze_among_other_commands(options: dict[str, Any]) -> None:
     async with running_cluster(**options) as cluster:
         with trio.fail_after(300):
             await cluster.leader()
@@ -190,7 +188,7 @@ async def test_vacuum_and_analyze_among_other_commands(
 
 
 async def test_a_migration_has_a_transaction_of_its_own(
-    virtual_time: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Commands that were committed without their index would be applied again after a crash."""
     prepare, early_commits = _store.Database.prepare, list[bool]()
@@ -218,6 +216,7 @@ async def test_a_migration_has_a_transaction_of_its_own(
     assert not any(early_commits)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("how", ["leader", "follower", "client", "client that disconnects"])
 async def test_a_query_is_interrupted_when_its_caller_cancels_or_disconnects(
     options: dict[str, Any], how: str

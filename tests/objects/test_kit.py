@@ -62,9 +62,7 @@ async def use(client: Client) -> None:
 
 
 @pytest.mark.parametrize("kind", [Register, Forgetful])
-async def test_a_nonlinearizable_object_is_detected(
-    virtual_time: None, kind: type[Register]
-) -> None:
+async def test_a_nonlinearizable_object_is_detected(kind: type[Register]) -> None:
     with trio.fail_after(600):
         async with running_objects(kind, seed=1) as cluster:
             await cluster.run_clients(use)
@@ -73,9 +71,7 @@ async def test_a_nonlinearizable_object_is_detected(
     assert (violation is None) == (kind is Register), violation
 
 
-async def test_a_paused_leader_does_not_run_and_is_replaced(
-    virtual_time: None,
-) -> None:
+async def test_a_paused_leader_does_not_run_and_is_replaced() -> None:
     moments: list[float] = []
 
     async def tick(_: Register) -> None:

@@ -20,8 +20,6 @@ from trioraft.objects import Map, Queue, StoredValueError, _batches, _values, _w
 from trioraft.replicated import _body, _by_name, _methods
 from trioraft.wire import EncodedRequest, _call, encode_value
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
-
 ITEMS = [Item(number) for number in range(6000)]
 MISFIT = [*ITEMS, "no item"]
 

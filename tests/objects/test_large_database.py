@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.real
+
 STATE_MIB = int(os.environ.get("STATE_MIB", "96"))
 MEMORY_MIB_MAX = 96
 

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tests.atomic.kit import two_nodes
 from tests.clocks import Gate
 from tests.group.test_walks import ROWS, Item, applier_of, returns_to_loop, spying
 from tests.manager.cluster import eventually
 from trioraft.objects import Map, _values, _watch
 from trioraft.replicated import _methods, _replica
-
-pytestmark = pytest.mark.usefixtures("virtual_time")
 
 ITEMS = [Item(number) for number in range(6000)]
 

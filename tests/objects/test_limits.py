@@ -219,7 +219,7 @@ async def test_a_key_that_could_not_be_scanned_is_rejected() -> None:
     assert [log.log for log in logs] == [[], []]
 
 
-async def test_pages_fit_into_the_smallest_frame(virtual_time: None) -> None:
+async def test_pages_fit_into_the_smallest_frame() -> None:
     values = {f"key{number}": "😀" * 170_000 for number in range(3)}
     with trio.fail_after(300):
         async with trio.open_nursery() as nursery:

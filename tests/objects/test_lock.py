@@ -53,9 +53,7 @@ async def locks(make: Callable[[], Replicated] = Lock) -> AsyncIterator[tuple[Ob
             yield cluster, cluster.object(1)
 
 
-async def test_a_lock_has_one_holder_and_is_handed_over_at_once(
-    virtual_time: None,
-) -> None:
+async def test_a_lock_has_one_holder_and_is_handed_over_at_once() -> None:
     async with locks() as (cluster, lock):
         story: list[str] = []
         tokens: list[int] = []
@@ -82,9 +80,7 @@ async def test_a_lock_has_one_holder_and_is_handed_over_at_once(
         assert lock._taken == {}
 
 
-async def test_a_semaphore_admits_as_many_holders_as_it_has_slots(
-    virtual_time: None,
-) -> None:
+async def test_a_semaphore_admits_as_many_holders_as_it_has_slots() -> None:
     async with locks(lambda: Semaphore(3)) as (cluster, semaphore):
         inside: list[Grant] = []
         most = 0
@@ -106,9 +102,7 @@ async def test_a_semaphore_admits_as_many_holders_as_it_has_slots(
         assert most == 3
 
 
-async def test_the_lock_of_a_process_that_was_killed_is_free_a_quarter_after_its_time(
-    virtual_time: None,
-) -> None:
+async def test_the_lock_of_a_process_that_was_killed_is_free_a_quarter_after_its_time() -> None:
     async with locks() as (cluster, _):
         held = trio.Event()
 
@@ -131,9 +125,7 @@ async def test_the_lock_of_a_process_that_was_killed_is_free_a_quarter_after_its
                 assert 1.25 * TTL < trio.current_time() - began < 1.25 * TTL + 1
 
 
-async def test_a_partitioned_leader_exits_its_block_before_the_next_one_enters(
-    virtual_time: None,
-) -> None:
+async def test_a_partitioned_leader_exits_its_block_before_the_next_one_enters() -> None:
     async with locks(Election) as (cluster, election):
         story: list[tuple[str, float]] = []
 
@@ -164,9 +156,7 @@ async def test_a_partitioned_leader_exits_its_block_before_the_next_one_enters(
         assert TTL < story[2][1] - cut_off < 1.25 * TTL + 1
 
 
-async def test_CL_10_a_paused_leader_is_fenced_off_and_then_cancelled(
-    virtual_time: None,
-) -> None:
+async def test_CL_10_a_paused_leader_is_fenced_off_and_then_cancelled() -> None:
     async with locks(Election) as (cluster, _):
         resource = Resource()
         begun, mail, refused = trio.Event(), trio.Event(), trio.Event()
@@ -196,9 +186,7 @@ async def test_CL_10_a_paused_leader_is_fenced_off_and_then_cancelled(
                 await refused.wait()
 
 
-async def test_a_lease_lasts_from_when_its_renewal_was_sent(
-    virtual_time: None,
-) -> None:
+async def test_a_lease_lasts_from_when_its_renewal_was_sent() -> None:
     answers = iter([4.0, 100.0])
 
     async def renew() -> bool:
@@ -225,9 +213,7 @@ async def test_a_lock_that_was_renewed_is_not_taken_over() -> None:
     assert not await lock._renew("x", 1)
 
 
-async def test_a_block_that_outlives_its_lease_raises(
-    virtual_time: None,
-) -> None:
+async def test_a_block_that_outlives_its_lease_raises() -> None:
     async with locks() as (cluster, lock):
         with pytest.raises(LeaseLostError, match="Lock 'x' was lost before the block finished"):
             async with lock.hold("x"):
@@ -236,9 +222,7 @@ async def test_a_block_that_outlives_its_lease_raises(
             pass  # the lock was released
 
 
-async def test_an_error_in_the_block_propagates_unchanged(
-    virtual_time: None,
-) -> None:
+async def test_an_error_in_the_block_propagates_unchanged() -> None:
     async with locks() as (_, lock):
         with pytest.raises(ZeroDivisionError):
             async with lock.hold():
@@ -247,7 +231,7 @@ async def test_an_error_in_the_block_propagates_unchanged(
 
 
 @pytest.mark.parametrize("steps", range(1, 30, 4))
-async def test_a_caller_that_was_cancelled_has_no_lock(virtual_time: None, steps: int) -> None:
+async def test_a_caller_that_was_cancelled_has_no_lock(steps: int) -> None:
     """The caller is cancelled while it acquires, holds or releases the lock."""
     async with locks() as (cluster, lock):
         with trio.move_on_after(steps / 1000):
@@ -258,9 +242,7 @@ async def test_a_caller_that_was_cancelled_has_no_lock(virtual_time: None, steps
             assert trio.current_time() < began + 0.2
 
 
-async def test_cancellation_takes_at_most_a_second_without_a_quorum(
-    virtual_time: None,
-) -> None:
+async def test_cancellation_takes_at_most_a_second_without_a_quorum() -> None:
     async with locks() as (cluster, lock):
         with trio.move_on_after(1) as scope:
             async with lock.hold():
@@ -269,9 +251,7 @@ async def test_cancellation_takes_at_most_a_second_without_a_quorum(
         assert trio.current_time() <= scope.deadline + 1.01
 
 
-async def test_a_stopped_group_is_named_in_the_error(
-    virtual_time: None,
-) -> None:
+async def test_a_stopped_group_is_named_in_the_error() -> None:
     async with locks() as (cluster, lock):
         with pytest.raises(LeaseLostError, match="group 1 has stopped"):
             async with lock.hold():
@@ -282,9 +262,7 @@ async def test_a_stopped_group_is_named_in_the_error(
                 pass
 
 
-async def test_a_client_keeps_its_lock_while_leaders_fail(
-    virtual_time: None,
-) -> None:
+async def test_a_client_keeps_its_lock_while_leaders_fail() -> None:
     async with locks() as (cluster, _), connect(cluster) as client:
         lock = client.open(1, Lock)
         async with lock.hold() as token:
@@ -301,9 +279,7 @@ async def test_a_client_keeps_its_lock_while_leaders_fail(
             assert later > token
 
 
-async def test_names_of_crashed_holders_are_reclaimed(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_names_of_crashed_holders_are_reclaimed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_places, "NAMES_MAX", 5)
     async with locks() as (cluster, lock):
         for number in range(4):
@@ -389,7 +365,7 @@ async def contend(client: Client) -> None:
             pass
 
 
-async def test_histories_of_a_lock_are_linearizable(virtual_time: None, seed: int) -> None:
+async def test_histories_of_a_lock_are_linearizable(seed: int) -> None:
     with trio.fail_after(3600):
         async with running_objects(Lock, seed=seed) as cluster:
             await cluster.run_clients(contend)
@@ -444,9 +420,7 @@ class Work:
                     await trio.lowlevel.checkpoint()
 
 
-async def test_no_two_leaders_work_at_once(
-    virtual_time: None, seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_no_two_leaders_work_at_once(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The nodes' wall clocks are minutes apart, and processes pause for longer than the lease."""
     rng, follow = random.Random(seed), NodeClock.follow_wall_clock
     ahead: dict[NodeClock, int] = {}

@@ -27,7 +27,7 @@ from .test_lock import locks
 
 
 @pytest.mark.parametrize("make", [Lock, Election, partial(Semaphore, 1)])
-async def test_a_lease_is_renewed_until_it_is_released_once(virtual_time, make):
+async def test_a_lease_is_renewed_until_it_is_released_once(make):
     async def release(lease, results):
         results.append(await lease.release())
 
@@ -48,7 +48,7 @@ async def test_a_lease_is_renewed_until_it_is_released_once(virtual_time, make):
             assert not lease.is_lost
 
 
-async def test_a_cancelled_release_frees_the_lock(virtual_time):
+async def test_a_cancelled_release_frees_the_lock():
     async with locks() as (cluster, lock):
         async with connect(cluster) as client:
             lease = await client.open(1, Lock).acquire()
@@ -58,12 +58,12 @@ async def test_a_cancelled_release_frees_the_lock(virtual_time):
 
 
 @pytest.mark.parametrize("end", ["client", "node", "partition", "pause"])
-async def test_a_lease_is_lost_before_the_next_holder_starts(virtual_time, end):
+async def test_a_lease_is_lost_before_the_next_holder_starts(end):
     async with locks() as (cluster, lock):
         async with connect(cluster) as client:
             lease = await (client.open(1, Lock) if end == "client" else lock).acquire(ttl=4)
         if end == "node":
-            await cluster.quit(1)
+            await cluster.quit(1, crash=True)
         elif end != "client":
             (cluster.stop_process if end == "pause" else cluster.network.isolate)(1)
             await trio.sleep(4)
@@ -75,7 +75,7 @@ async def test_a_lease_is_lost_before_the_next_holder_starts(virtual_time, end):
         assert await successor.release()
 
 
-async def test_revoking_serves_the_next_waiter_and_ends_the_lease_at_its_renewal(virtual_time):
+async def test_revoking_serves_the_next_waiter_and_ends_the_lease_at_its_renewal():
     async with locks(partial(Semaphore, 2)) as (cluster, lock):
         one, two = [await lock.acquire(ttl=9, owner=owner) for owner in "ab"]
         with trio.fail_after(1):
@@ -93,7 +93,7 @@ async def test_revoking_serves_the_next_waiter_and_ends_the_lease_at_its_renewal
 
 
 @pytest.mark.parametrize("seconds", [0, 1000])
-async def test_a_revoked_block_raises(virtual_time, seconds):
+async def test_a_revoked_block_raises(seconds):
     async with locks() as (_, lock):
         with pytest.raises(LeaseLostError, match="revoked"), trio.fail_after(4):
             async with lock.hold():
@@ -101,7 +101,7 @@ async def test_a_revoked_block_raises(virtual_time, seconds):
                 await trio.sleep(seconds)
 
 
-async def test_revoking_needs_valid_arguments_and_the_right_to_operate(virtual_time):
+async def test_revoking_needs_valid_arguments_and_the_right_to_operate():
     async with locks() as (_, lock):
         for arguments in ([5], ["a", "1"], ["a", True]):
             with pytest.raises(ConfigError):
@@ -113,7 +113,7 @@ async def test_revoking_needs_valid_arguments_and_the_right_to_operate(virtual_t
 @pytest.mark.parametrize("old", [[], [3]])
 @pytest.mark.parametrize("is_client", [False, True])
 @pytest.mark.parametrize("timeout", [1, 5])
-async def test_an_outage_is_not_a_taken_lock(virtual_time, old, is_client, timeout):
+async def test_an_outage_is_not_a_taken_lock(old, is_client, timeout):
     async def cut():
         await trio.sleep(timeout - 0.2)
         for node_id in (1, 2):
@@ -133,7 +133,7 @@ async def test_an_outage_is_not_a_taken_lock(virtual_time, old, is_client, timeo
                     await lock.acquire(timeout=seconds)
 
 
-async def test_only_revoking_needs_the_new_feature_level(virtual_time):
+async def test_only_revoking_needs_the_new_feature_level():
     async with nodes(new=[1, 2], old=[3], machine=Lock) as cluster:
         lock = machine(cluster, 1)
         lease = await lock.acquire()
@@ -144,7 +144,7 @@ async def test_only_revoking_needs_the_new_feature_level(virtual_time):
         assert vars(lock).keys() == {"_places", "_taken"}
 
 
-async def test_leases_pass_the_checks_of_the_test_cluster(virtual_time):
+async def test_leases_pass_the_checks_of_the_test_cluster():
     async with raft_cluster(Lock) as cluster:
         lease = await cluster.object.acquire(ttl=2)
         await trio.sleep(5)

@@ -73,7 +73,7 @@ async def dying(cluster: ObjectCluster, callers: int) -> AsyncIterator[None]:
 
 
 @pytest.mark.parametrize("make", [Lock, partial(Semaphore, 2)])
-async def test_waiters_are_served_in_order_for_three_entries_each(virtual_time, make: Any) -> None:
+async def test_waiters_are_served_in_order_for_three_entries_each(make: Any) -> None:
     order: list[str] = []
     owners = [str(number) for number in range(20)]
     async with locks(make) as (cluster, lock), connect(cluster) as client:
@@ -95,7 +95,7 @@ async def test_waiters_are_served_in_order_for_three_entries_each(virtual_time, 
         assert calls_of(lock).replica.local._times == {}
 
 
-async def test_idle_waiters_write_nothing_and_leave_together(virtual_time) -> None:
+async def test_idle_waiters_write_nothing_and_leave_together() -> None:
     async with locks() as (cluster, lock), cluster.object(2).hold(ttl=90):
         async with trio.open_nursery() as nursery:
             for _ in range(50):
@@ -110,9 +110,7 @@ async def test_idle_waiters_write_nothing_and_leave_together(virtual_time) -> No
 
 
 @pytest.mark.parametrize("callers", [1, 20])
-async def test_one_attempt_gets_the_lock_of_a_dead_process_after_one_period(
-    virtual_time, callers: int
-) -> None:
+async def test_one_attempt_gets_the_lock_of_a_dead_process_after_one_period(callers: int) -> None:
     async with locks() as (cluster, _):
         async with dying(cluster, callers):
             began = trio.current_time()
@@ -124,7 +122,6 @@ async def test_one_attempt_gets_the_lock_of_a_dead_process_after_one_period(
 
 @pytest.mark.parametrize("holder_dies", [True, False])
 async def test_dead_waiters_cost_one_period_and_live_ones_keep_their_order(
-    virtual_time,
     holder_dies: bool,
 ) -> None:
     order: list[str] = []
@@ -149,7 +146,7 @@ async def test_dead_waiters_cost_one_period_and_live_ones_keep_their_order(
         assert await lock.waiters() == []
 
 
-async def test_short_waits_get_past_a_dead_line(virtual_time) -> None:
+async def test_short_waits_get_past_a_dead_line() -> None:
     async with locks() as (cluster, _):
         async with dying(cluster, 5):
             began = trio.current_time()
@@ -157,7 +154,7 @@ async def test_short_waits_get_past_a_dead_line(virtual_time) -> None:
             assert trio.current_time() < began + 1.25 * TTL + 0.5
 
 
-async def test_a_waiter_that_was_cut_off_joins_again(virtual_time) -> None:
+async def test_a_waiter_that_was_cut_off_joins_again() -> None:
     order: list[str] = []
     async with locks() as (cluster, lock):
         async with trio.open_nursery() as nursery:
@@ -172,9 +169,7 @@ async def test_a_waiter_that_was_cut_off_joins_again(virtual_time) -> None:
         assert order == ["next", "slow"]
 
 
-async def test_a_jump_of_the_wall_clock_frees_nothing(
-    virtual_time, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_jump_of_the_wall_clock_frees_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     follow = NodeClock.follow_wall_clock
 
     def jump(clock: NodeClock) -> None:
@@ -196,7 +191,7 @@ async def test_a_jump_of_the_wall_clock_frees_nothing(
         assert (order, await lock.waiters()) == ([], ["waiter"])
 
 
-async def test_ages_start_again_when_a_snapshot_is_restored(virtual_time) -> None:
+async def test_ages_start_again_when_a_snapshot_is_restored() -> None:
     lock = Lock()
     OneLog(lock)
     calls_of(lock).replica.clock = trio.current_time
@@ -211,7 +206,7 @@ async def test_ages_start_again_when_a_snapshot_is_restored(virtual_time) -> Non
     assert (await lock._trioraft_turn("", 2, False))["overdue"] == [(0, 1)]
 
 
-async def test_a_timeout_limits_the_wait_but_not_the_block(virtual_time) -> None:
+async def test_a_timeout_limits_the_wait_but_not_the_block() -> None:
     async with locks() as (cluster, lock), cluster.object(2).hold(timeout=0.5):
         assert not await is_free(lock)  # opens the session
         for timeout in (0, 0.5, 3):
@@ -230,13 +225,13 @@ async def test_a_timeout_limits_the_wait_but_not_the_block(virtual_time) -> None
 
 
 @pytest.mark.parametrize("timeout", [-1, float("nan"), "1", True])
-async def test_a_bad_timeout_is_rejected(virtual_time, timeout: Any) -> None:
+async def test_a_bad_timeout_is_rejected(timeout: Any) -> None:
     with pytest.raises(ConfigError, match="timeout must be a number of seconds"):
         async with Election().lead(timeout=timeout):
             pass
 
 
-async def test_reentry_is_an_error_only_where_it_would_hang(virtual_time) -> None:
+async def test_reentry_is_an_error_only_where_it_would_hang() -> None:
     async with locks(partial(Semaphore, 2)) as (cluster, member), connect(cluster) as client:
         for semaphore in (member, client.open(1, Semaphore)):
             async with trio.open_nursery() as nursery, semaphore.hold(), semaphore.hold():
@@ -251,7 +246,6 @@ async def test_reentry_is_an_error_only_where_it_would_hang(virtual_time) -> Non
 
 
 async def test_callers_beyond_the_limit_of_tickets_still_get_the_lock(
-    virtual_time,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(_lines, "TICKETS_MAX", 2)
@@ -265,13 +259,13 @@ async def test_callers_beyond_the_limit_of_tickets_still_get_the_lock(
         assert len(order) == 6
 
 
-async def test_an_eviction_passes_the_checks_of_the_test_cluster(virtual_time) -> None:
+async def test_an_eviction_passes_the_checks_of_the_test_cluster() -> None:
     async with raft_cluster(Lock) as cluster:
         assert await cluster.object._take("", "dead", 1, 1.0, [])
         assert await is_free(cluster.object, timeout=2)
 
 
-async def test_a_subclass_keeps_its_own_name_waiters(virtual_time) -> None:
+async def test_a_subclass_keeps_its_own_name_waiters() -> None:
     class Mixin(Replicated):
         def waiters(self) -> str:
             return "mine"
@@ -295,9 +289,7 @@ async def use_without_ticket(lock: Any, owner: str, order: list[str], seconds: f
 
 
 @pytest.mark.parametrize("busy, other", [(use, use_without_ticket), (use_without_ticket, use)])
-async def test_callers_with_and_without_tickets_take_turns(
-    virtual_time, busy: Any, other: Any
-) -> None:
+async def test_callers_with_and_without_tickets_take_turns(busy: Any, other: Any) -> None:
     order: list[str] = []
 
     async def loop(lock: Lock) -> None:
@@ -317,9 +309,7 @@ async def test_callers_with_and_without_tickets_take_turns(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_caller_without_a_ticket_gets_past_a_dead_line_without_polling(
-    virtual_time,
-) -> None:
+async def test_a_caller_without_a_ticket_gets_past_a_dead_line_without_polling() -> None:
     async with locks() as (cluster, _):
         async with dying(cluster, 5):
             pass
@@ -329,14 +319,14 @@ async def test_a_caller_without_a_ticket_gets_past_a_dead_line_without_polling(
         assert await entries(cluster) - before <= 6
 
 
-async def test_a_shared_ticket_that_was_abandoned_is_skipped(virtual_time) -> None:
+async def test_a_shared_ticket_that_was_abandoned_is_skipped() -> None:
     async with locks() as (_, lock):
         async with lock.hold():
             assert await lock._take("", "gone", 1, TTL, []) is None
         assert await is_free(lock, timeout=_lines.SHARED_SECONDS + 0.1)
 
 
-async def test_waiters_get_in_line_when_the_feature_level_rises(virtual_time) -> None:
+async def test_waiters_get_in_line_when_the_feature_level_rises() -> None:
     order: list[str] = []
     async with nodes(new=[1, 2], old=[3], machine=Lock) as cluster:
         one, two = (cluster.nodes[node_id].group().machine for node_id in (1, 2))
@@ -345,7 +335,7 @@ async def test_waiters_get_in_line_when_the_feature_level_rises(virtual_time) ->
             assert not await is_free(two)
             assert not await is_free(two, timeout=0.5)
             assert vars(one).keys() == {"_places", "_taken"}
-            await cluster.quit(3)
+            await cluster.quit(3, crash=True)
             await cluster.start(3)
             await trio.sleep(5)
             assert await one.waiters() == ["waiter"]

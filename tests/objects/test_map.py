@@ -203,6 +203,7 @@ async def test_the_keys_of_all_shards_come_in_order() -> None:
         ShardedMap([])
 
 
+@pytest.mark.real
 def test_maps_on_asyncio() -> None:
     async def main() -> None:
         storage, transport = MemoryStorage(), MemoryTransport(MemoryNetwork())

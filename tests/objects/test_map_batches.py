@@ -105,7 +105,7 @@ async def test_typed_values_are_converted() -> None:
         await prices.find_many(["bad"])
 
 
-async def test_an_older_group_rejects_the_call(virtual_time: None) -> None:
+async def test_an_older_group_rejects_the_call() -> None:
     users = Map[int]()
     OneLog(users)
     calls_of(users).state.level = 2

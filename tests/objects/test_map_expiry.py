@@ -122,7 +122,7 @@ async def test_a_sharded_map_converts_typed_values() -> None:
     assert await store.delete_prefix("a") == 9
 
 
-async def test_an_older_group_can_only_read_the_ttl(virtual_time: None) -> None:
+async def test_an_older_group_can_only_read_the_ttl() -> None:
     store = Map[int]()
     log = OneLog(store)
     calls_of(store).state.level = 4
@@ -204,7 +204,7 @@ async def test_renewals_outlast_a_leader_and_wake_nobody(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("call", [("put", "a", 2, 99), ("delete", "a"), ("touch", "a", None)])
-async def test_a_key_that_was_taken_away_is_left_alone(virtual_time: None, call: Any) -> None:
+async def test_a_key_that_was_taken_away_is_left_alone(call: Any) -> None:
     store = Map[int]()
     OneLog(store)
     with trio.fail_after(4), pytest.raises(LeaseLostError, match="key 'a'"):
@@ -229,7 +229,7 @@ async def test_a_holder_that_is_cut_off_loses_its_key() -> None:
 
 
 @pytest.mark.parametrize("seconds", [1, 30])
-async def test_cancellation_deletes_the_key(virtual_time: None, seconds: float) -> None:
+async def test_cancellation_deletes_the_key(seconds: float) -> None:
     class SlowAtFirst(OneLog):
         async def propose(self, command: Any) -> Any:
             answer = await super().propose(command)

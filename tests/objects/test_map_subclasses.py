@@ -51,6 +51,7 @@ async def test_a_command_uses_keys_like_a_caller() -> None:
     assert await store.ttls() == {}
 
 
+@pytest.mark.processes
 def test_such_commands_are_deterministic() -> None:
     check(Tags)
 

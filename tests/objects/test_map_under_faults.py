@@ -93,7 +93,7 @@ async def watch_on(cluster: ObjectCluster, node_id: int, changes: list[Change[An
 @pytest.mark.parametrize(
     "seed", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in range(2, SEEDS + 1))]
 )
-async def test_a_map_under_faults(virtual_time: None, seed: int) -> None:
+async def test_a_map_under_faults(seed: int) -> None:
     """The history is linearizable. Watchers on each node and in a client see every change exactly
     once, in order.
     """

@@ -30,9 +30,7 @@ async def queues(**arguments: int) -> AsyncIterator[tuple[ObjectCluster, Queue, 
             yield cluster, cluster.object(1), cluster.object(2)
 
 
-async def test_jobs_come_in_the_order_in_which_they_are_due(
-    virtual_time: None,
-) -> None:
+async def test_jobs_come_in_the_order_in_which_they_are_due() -> None:
     async with queues() as (_, queue, other):
         await queue.put("late", delay=9.0)
         first = await queue.put("first")
@@ -54,9 +52,7 @@ async def test_jobs_come_in_the_order_in_which_they_are_due(
         assert await queue.counts() == {"waiting": 0, "taken": 0, "dead": 0}
 
 
-async def test_a_lost_result_does_not_use_an_attempt(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_lost_result_does_not_use_an_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
     propose, losses = Session.propose, [LostResultError("lost")] * 7
 
     async def lossy(session: Session, command: Any, **options: Any) -> Any:
@@ -78,7 +74,7 @@ async def test_a_lost_result_does_not_use_an_attempt(
             await queue.take()
 
 
-async def test_jobs_are_deduplicated_by_id(virtual_time: None) -> None:
+async def test_jobs_are_deduplicated_by_id() -> None:
     async with queues(attempts=1) as (_, queue, other):
         for each in (queue, other):
             await each.put({"to": "Ada"}, id="mail")
@@ -89,7 +85,7 @@ async def test_jobs_are_deduplicated_by_id(virtual_time: None) -> None:
         assert await queue.counts() == {"waiting": 0, "taken": 0, "dead": 0}
 
 
-async def test_waiting_workers_append_nothing(virtual_time: None) -> None:
+async def test_waiting_workers_append_nothing() -> None:
     async with queues() as (cluster, queue, other):
         done: list[Any] = []
 
@@ -113,9 +109,7 @@ async def test_waiting_workers_append_nothing(virtual_time: None) -> None:
             nursery.cancel_scope.cancel()
 
 
-async def test_a_job_is_redelivered_when_its_lease_expires(
-    virtual_time: None,
-) -> None:
+async def test_a_job_is_redelivered_when_its_lease_expires() -> None:
     async with queues() as (_, queue, other):
         await queue.put("x")
         lost = await queue.take(lease=3.0)
@@ -131,9 +125,7 @@ async def test_a_job_is_redelivered_when_its_lease_expires(
         await queue.done(job.key)
 
 
-async def test_a_job_that_fails_too_often_is_a_dead_letter(
-    virtual_time: None,
-) -> None:
+async def test_a_job_that_fails_too_often_is_a_dead_letter() -> None:
     async with queues(attempts=2) as (_, queue, other):
         await queue.put("fails", id="a")
         await queue.put("hangs", id="b")
@@ -159,7 +151,7 @@ async def test_a_job_that_fails_too_often_is_a_dead_letter(
         assert await queue.counts() == {"waiting": 0, "taken": 0, "dead": 0}
 
 
-async def test_a_full_queue_rejects_new_jobs(virtual_time: None) -> None:
+async def test_a_full_queue_rejects_new_jobs() -> None:
     async with queues(size=2, attempts=1) as (_, queue, _):
         await queue.put("x", id="x")
         await queue.fail((await queue.take()).key)
@@ -208,9 +200,7 @@ async def test_the_last_ids_are_remembered(monkeypatch: pytest.MonkeyPatch) -> N
     assert [*queue._jobs] == sorted(map(str, range(20)))
 
 
-async def test_work_completes_fails_or_requeues_its_job(
-    virtual_time: None,
-) -> None:
+async def test_work_completes_fails_or_requeues_its_job() -> None:
     async with queues() as (_, queue, other):
         for name in ("good", "bad", "cancelled"):
             await queue.put(name, id=name)
@@ -230,9 +220,7 @@ async def test_work_completes_fails_or_requeues_its_job(
         assert queue._jobs["bad"][-1] == "ZeroDivisionError: by zero"
 
 
-async def test_a_job_is_done_although_the_worker_is_cancelled_at_its_end(
-    virtual_time: None,
-) -> None:
+async def test_a_job_is_done_although_the_worker_is_cancelled_at_its_end() -> None:
     async with queues() as (_, queue, other):
         await queue.put("x")
         with trio.CancelScope() as scope:
@@ -241,9 +229,7 @@ async def test_a_job_is_done_although_the_worker_is_cancelled_at_its_end(
         assert await other.counts() == {"waiting": 0, "taken": 0, "dead": 0}
 
 
-async def test_a_job_that_always_loses_its_lease_is_a_dead_letter_in_the_end(
-    virtual_time: None,
-) -> None:
+async def test_a_job_that_always_loses_its_lease_is_a_dead_letter_in_the_end() -> None:
     async with queues(attempts=2) as (_, queue, other):
         await queue.put("x", id="x")
         for _ in range(2):
@@ -256,7 +242,7 @@ async def test_a_job_that_always_loses_its_lease_is_a_dead_letter_in_the_end(
         assert [letter[0] for letter in await other.dead_letters()] == ["x"]
 
 
-async def test_a_client_waits_for_jobs(virtual_time: None) -> None:
+async def test_a_client_waits_for_jobs() -> None:
     async with queues() as (cluster, queue, _), connect(cluster) as client:
         done: list[str] = []
 
@@ -275,9 +261,7 @@ async def test_a_client_waits_for_jobs(virtual_time: None) -> None:
             nursery.cancel_scope.cancel()
 
 
-async def test_work_is_cancelled_when_another_worker_has_the_job(
-    virtual_time: None,
-) -> None:
+async def test_work_is_cancelled_when_another_worker_has_the_job() -> None:
     async with queues() as (_, queue, _):
         await queue.put("x", id="x")
         with pytest.raises(LeaseLostError, match="job 'x' was lost before the block finished: it"):
@@ -287,7 +271,7 @@ async def test_work_is_cancelled_when_another_worker_has_the_job(
 
 
 @pytest.mark.parametrize("steps", range(1, 30, 4))
-async def test_a_worker_that_was_cancelled_has_no_job(virtual_time: None, steps: int) -> None:
+async def test_a_worker_that_was_cancelled_has_no_job(steps: int) -> None:
     async with queues() as (_, queue, other):
         await queue.put("x")
         job: Job | None = None
@@ -298,7 +282,7 @@ async def test_a_worker_that_was_cancelled_has_no_job(virtual_time: None, steps:
                 assert (await other.take()).attempt == 1
 
 
-async def test_each_job_is_done_while_nodes_fail(virtual_time: None, seed: int) -> None:
+async def test_each_job_is_done_while_nodes_fail(seed: int) -> None:
     put: set[str] = set()
     done: set[str] = set()
     newest: dict[str, int] = {}

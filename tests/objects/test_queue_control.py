@@ -27,7 +27,7 @@ from .test_lock import locks as running
 
 
 @pytest.mark.parametrize("old", [[], [3]])
-async def test_take_waits_no_longer_than_its_timeout(virtual_time, old):
+async def test_take_waits_no_longer_than_its_timeout(old):
     new = sorted({1, 2, 3} - {*old})
     async with nodes(new=new, old=old, machine=Queue) as cluster, connect(cluster) as client:
         await machine(cluster, 1).put("1.5")
@@ -49,7 +49,7 @@ async def test_take_waits_no_longer_than_its_timeout(virtual_time, old):
 
 
 @pytest.mark.parametrize("timeout", [0, 1])
-async def test_a_job_that_arrives_after_the_timeout_is_returned(virtual_time, monkeypatch, timeout):
+async def test_a_job_that_arrives_after_the_timeout_is_returned(monkeypatch, timeout):
     ask = RemoteGroup.ask
 
     async def slowly(group, route, kind, payload):
@@ -63,7 +63,7 @@ async def test_a_job_that_arrives_after_the_timeout_is_returned(virtual_time, mo
         assert (await client.open(1, Queue).take(timeout=timeout)).attempt == 1
 
 
-async def test_one_attempt_finds_a_job_behind_many_exhausted_ones(virtual_time, monkeypatch):
+async def test_one_attempt_finds_a_job_behind_many_exhausted_ones(monkeypatch):
     monkeypatch.setattr("trioraft.objects._queue._DEAD_LETTERS_PER_COMMAND", 1)
     async with running(lambda: Queue(attempts=1)) as (_, queue):
         for _ in range(2):
@@ -75,7 +75,7 @@ async def test_one_attempt_finds_a_job_behind_many_exhausted_ones(virtual_time, 
 
 
 @pytest.mark.parametrize("seconds, raises", [(0, False), (5, False), (0, True)])
-async def test_a_block_can_reject_its_job(virtual_time, seconds, raises):
+async def test_a_block_can_reject_its_job(seconds, raises):
     async with running(Queue) as (_, queue):
         await queue.put("body", id="a")
         with pytest.raises(KeyError) if raises else nullcontext():
@@ -94,7 +94,7 @@ async def test_a_block_can_reject_its_job(virtual_time, seconds, raises):
                 await queue.reject((await queue.take()).key)
 
 
-async def test_the_size_is_replicated_state_and_drops_no_job(virtual_time):
+async def test_the_size_is_replicated_state_and_drops_no_job():
     async with running(lambda: Queue(size=1)) as (cluster, queue):
         assert await queue.set_size(3) == 1
         for number in range(3):
@@ -111,7 +111,7 @@ async def test_the_size_is_replicated_state_and_drops_no_job(virtual_time):
         assert check_call(queue, CallCodec().encode(call)) == "set_size"
 
 
-async def test_bad_arguments_change_nothing(virtual_time):
+async def test_bad_arguments_change_nothing():
     async with running(Queue) as (_, queue):
         await queue.put("a")
         job = await queue.take()
@@ -122,7 +122,7 @@ async def test_bad_arguments_change_nothing(virtual_time):
         await queue.done(job.key)
 
 
-async def test_the_commands_need_their_feature_level(virtual_time):
+async def test_the_commands_need_their_feature_level():
     async with nodes(new=[1, 2], old=[3], machine=Queue) as cluster:
         for name in ("reject", "set_size"):
             with pytest.raises(VersionError, match=rf"{name}\(\) needs feature level 5"):

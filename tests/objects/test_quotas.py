@@ -195,9 +195,7 @@ async def test_what_a_map_retains_for_watchers_is_bounded(wrap: Any) -> None:
     assert sum(len(encode_value(record)) for record in store.snapshot()) < CHANGES_BYTES_MAX * 1.3
 
 
-async def test_a_quota_holds_for_clients_and_after_restarts(
-    virtual_time: None,
-) -> None:
+async def test_a_quota_holds_for_clients_and_after_restarts() -> None:
     with trio.fail_after(300):
         async with running_cluster(machine=Map) as cluster, connect(cluster) as client:
             store = client.open(1, Map)
@@ -205,7 +203,7 @@ async def test_a_quota_holds_for_clients_and_after_restarts(
             await store.put("a", bytes(800))
             await (await cluster.leader()).group().snapshot()
             for node_id in cluster.node_ids:
-                await cluster.stop(node_id)
+                await cluster.stop(node_id, crash=True)
                 await cluster.start(node_id)
                 with pytest.raises(QuotaExceededError):
                     await store.put("b", bytes(800))

@@ -14,7 +14,7 @@ from .test_lock import locks as running
 @pytest.mark.parametrize("form", ["command", "query", "method", "state"])
 @pytest.mark.parametrize("is_mixin", [False, True])
 @pytest.mark.parametrize("base", [Lock, Queue])
-async def test_a_subclass_keeps_its_own_names(virtual_time, base, is_mixin, form):
+async def test_a_subclass_keeps_its_own_names(base, is_mixin, form):
     names = ("reject", "set_size") if base is Queue else ("acquire", "revoke")
 
     def define(name):
@@ -48,7 +48,7 @@ async def test_a_subclass_keeps_its_own_names(virtual_time, base, is_mixin, form
         await cluster.check_replicas()
 
 
-async def test_an_override_of_take_needs_no_timeout(virtual_time):
+async def test_an_override_of_take_needs_no_timeout():
     class Mine(Queue):
         async def take(self, lease=5.0):
             return (await super().take(lease)).body

@@ -80,9 +80,7 @@ async def collect(client: Client) -> None:
     ("kind", "use", "model", "initial"),
     [(Counter, count, counter_model, 0), (Set, collect, set_model, frozenset())],
 )
-async def test_under_faults(
-    virtual_time: None, kind: Any, use: Any, model: Any, initial: Any
-) -> None:
+async def test_under_faults(kind: Any, use: Any, model: Any, initial: Any) -> None:
     with trio.fail_after(1000):
         async with running_objects(kind, seed=1) as cluster:
             await cluster.run_clients(use)

@@ -221,6 +221,7 @@ class BlockingOrders(trioraft.blocking.Blocking, Map[Order]):
     pass
 
 
+@pytest.mark.real
 def test_from_a_member(manager: Any) -> None:
     manager.add_group(1, Map(), members={1})
     manager.add_group(2, Map[Order](), members={1})
@@ -233,6 +234,7 @@ def test_from_a_member(manager: Any) -> None:
         manager.open(1, Queue[Order])
 
 
+@pytest.mark.real
 def test_from_clients(manager: Any) -> None:
     addresses = manager.bound_addresses
 

@@ -25,9 +25,7 @@ class Register(Replicated):
         return self.value
 
 
-async def test_a_stale_query_sees_the_awaited_change(
-    virtual_time: None,
-) -> None:
+async def test_a_stale_query_sees_the_awaited_change() -> None:
     with trio.fail_after(100):
         async with running_objects(Register, seed=1) as cluster, trio.open_nursery() as nursery:
             leader = await cluster.leader()
@@ -56,9 +54,7 @@ async def test_a_stale_query_sees_the_awaited_change(
             nursery.cancel_scope.cancel()
 
 
-async def test_wait_change_fails_when_the_replica_stops(
-    virtual_time: None,
-) -> None:
+async def test_wait_change_fails_when_the_replica_stops() -> None:
     with trio.fail_after(100):
         async with running_objects(Register, seed=1) as cluster:
             await cluster.leader()
@@ -72,15 +68,13 @@ async def test_wait_change_fails_when_the_replica_stops(
 
 
 @pytest.mark.parametrize("after", [-1, None, 1.0, True])
-async def test_an_invalid_index_is_rejected(virtual_time: None, after: object) -> None:
+async def test_an_invalid_index_is_rejected(after: object) -> None:
     async with running_objects(Register, seed=1) as cluster:
         with pytest.raises(ConfigError, match="a log index must be a non-negative integer"):
             await cluster.object(1).wait_change(after)
 
 
-async def test_a_clients_wait_outlasts_its_timeout_and_node_failures(
-    virtual_time: None,
-) -> None:
+async def test_a_clients_wait_outlasts_its_timeout_and_node_failures() -> None:
     with trio.fail_after(1000):
         async with (
             running_objects(Register, seed=1) as cluster,

@@ -179,6 +179,7 @@ def test_a_deferred_call_is_checked_when_it_is_due_and_not_in_the_command():
         assert named in resolve(local.object, deferred).text
 
 
+@pytest.mark.processes
 def test_check_generates_arguments_that_satisfy_the_constraints():
     check(Bank, examples=30)
     with pytest.raises(WireError, match="greater than 0"):
@@ -196,6 +197,7 @@ class Users(Replicated, strict=True):
         self.users.append(user)
 
 
+@pytest.mark.processes
 def test_check_generates_a_model_whose_validator_hashes_a_field(capsys):
     check(Users, examples=5)
     assert "no command changed" not in capsys.readouterr().err

@@ -108,7 +108,7 @@ class Shelf(trioraft.Replicated):
         return ["\ud800"]
 
 
-async def test_queries_on_the_leader_behave_as_on_followers(virtual_time):
+async def test_queries_on_the_leader_behave_as_on_followers():
     async def wait(shelf, name):
         waited.append(await shelf.row(name))
 

@@ -215,7 +215,7 @@ async def test_an_attribute_that_cannot_be_packed_is_set_by_the_constructor():
     assert (tag_of(group.log[-1]), kind.seen[0].pattern.pattern) == (ARGUMENT, "a+")
 
 
-async def test_below_its_level_a_finished_value_is_neither_sent_nor_decoded(virtual_time):
+async def test_below_its_level_a_finished_value_is_neither_sent_nor_decoded():
     kind, value = keeper(Converted), Converted("a")
     group = at_level(4, machine := kind())
     with pytest.raises(WireError, match="changes this one.*below feature level 5"):

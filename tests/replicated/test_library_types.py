@@ -203,6 +203,7 @@ async def test_a_registered_conversion_comes_first_at_every_level():
         assert restored(keeper).last == IPv4Address(1)
 
 
+@pytest.mark.processes
 def test_the_converters_import_neither_pydantic_nor_numpy():
     code = (
         "import pathlib, sys; from trioraft.replicated import converter_for;"
@@ -331,7 +332,7 @@ class Located:
 
 
 @pytest.mark.parametrize(("kind", "value"), [(Path, Path("a")), (Located, Located(Path("a")))])
-async def test_an_argument_needs_level_5(kind, value, virtual_time):
+async def test_an_argument_needs_level_5(kind, value):
     log = OneLog(keeper := keeper_of(kind)[0]())
     calls_of(keeper).state.level = 4
     with pytest.raises(WireError, match=r"level 5.*paths"):

@@ -218,7 +218,7 @@ def test_invalid_migrations_are_rejected() -> None:
             def _change(self) -> None: ...
 
 
-async def test_a_rolling_upgrade_with_clients(virtual_time: None) -> None:
+async def test_a_rolling_upgrade_with_clients() -> None:
     first, third = (type("Bank", (kind,), {}) for kind in (Bank1, Bank3))  # clients check the name
     with trio.fail_after(600):
         async with running_cluster(machine=first) as cluster, connect(cluster) as client:
@@ -227,7 +227,7 @@ async def test_a_rolling_upgrade_with_clients(virtual_time: None) -> None:
             await cluster.nodes[1].group().wait_applied(3)
             await cluster.nodes[1].group().snapshot()  # the others replay from an empty log
             for node_id in cluster.node_ids:
-                await cluster.stop(node_id)
+                await cluster.stop(node_id, crash=True)
                 cluster.machine = third
                 await cluster.start(node_id)
                 await old.add("ada", 1)
@@ -241,7 +241,7 @@ async def test_a_rolling_upgrade_with_clients(virtual_time: None) -> None:
                 await old.add("ada", 1)
             assert await old.get("ada") == 6
             for node_id in cluster.node_ids:
-                await cluster.stop(node_id)
+                await cluster.stop(node_id, crash=True)
                 await cluster.start(node_id)
             banks = [node.machines[1] for node in cluster.running()]
             await eventually(lambda: all(vars(b) == {"balances": {"ada": 600}} for b in banks))
@@ -370,6 +370,7 @@ def test_check_finds_faults_of_migrations(kind: Any, commands: Any, text: str) -
         check(kind, commands, examples=10)
 
 
+@pytest.mark.real
 @pytest.mark.slow
 def test_check_accepts_correct_migrations() -> None:
     check(Bank3, examples=30)

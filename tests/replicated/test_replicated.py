@@ -297,6 +297,7 @@ def test_mutable_class_attributes_are_rejected() -> None:
     assert Prices.PRICES
 
 
+@pytest.mark.real
 async def test_a_blocking_object_may_be_called_while_a_body_runs_in_its_thread() -> None:
     inside, go_on = trio.Event(), trio.Event()
     token = trio.lowlevel.current_trio_token()

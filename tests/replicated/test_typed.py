@@ -292,7 +292,7 @@ def test_a_node_rejects_what_would_stop_its_replicas(parts):
         check_call(shop, shop.codec.encode(packed_order(*parts)))
 
 
-async def test_below_level_2_nothing_typed_is_written(virtual_time):
+async def test_below_level_2_nothing_typed_is_written():
     group = OneLog(shop := Shop())
     calls_of(shop).state.level = 1
     for call in (shop.place(Order([TEA])), shop.get(uuid4())):

@@ -15,7 +15,7 @@ class Echo(Replicated):
         return amount
 
 
-async def test_the_error_names_the_cause_and_the_next_step(virtual_time):
+async def test_the_error_names_the_cause_and_the_next_step():
     advice = "a member has not connected.*Start, upgrade or remove.*`trioraft members 1`"
     async with nodes(new=[1, 2], machine=Echo) as cluster, connect(cluster) as client:
         callers = (machine(cluster, 1), client.open(1, Echo))

@@ -175,6 +175,7 @@ EVERYDAY = [
 ]
 
 
+@pytest.mark.usefixtures("crashes")
 @settings(max_examples=2, **OPTIONS)
 @example(EVERYDAY)
 @given(PAIRS)

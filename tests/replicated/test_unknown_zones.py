@@ -230,9 +230,10 @@ async def start(manager: trioraft.MultiRaftManager, kind: Any) -> tuple[Any, Any
     return group, group.propose if kind is Raw else group.machine.checked
 
 
+@pytest.mark.usefixtures("crashes")
 @pytest.mark.parametrize("kind", [Zones, Table, Raw])
 async def test_a_replica_that_stopped_without_zones_resumes_with_them(
-    virtual_time: None, host: Path, tmp_path: Path, kind: Any
+    host: Path, tmp_path: Path, kind: Any
 ) -> None:
     away = host.rename(tmp_path / "away")
     with trio.fail_after(120):
@@ -253,9 +254,7 @@ async def test_a_replica_that_stopped_without_zones_resumes_with_them(
 
 
 @pytest.mark.parametrize("host", ["system", "package"], indirect=True)
-async def test_a_deep_key_is_unknown_at_any_stack_depth(
-    virtual_time: None, host: Path, tmp_path: Path
-) -> None:
+async def test_a_deep_key_is_unknown_at_any_stack_depth(host: Path, tmp_path: Path) -> None:
     with trio.fail_after(120):
         async with node(tmp_path) as manager:
             group, _ = await start(manager, Zones)
@@ -265,10 +264,11 @@ async def test_a_deep_key_is_unknown_at_any_stack_depth(
                         await group.machine.unchecked(key)
 
 
+@pytest.mark.usefixtures("crashes")
 @pytest.mark.parametrize("level", [0, 4])
 @pytest.mark.parametrize("kind", [Zones, Table])
 async def test_a_group_that_an_older_release_stopped_at_a_bad_key_resumes(
-    virtual_time: None, host: Path, tmp_path: Path, kind: Any, level: int
+    host: Path, tmp_path: Path, kind: Any, level: int
 ) -> None:
     with trio.fail_after(120), patch("trioraft._features.FEATURE_LEVEL", level):
         with patch.object(_bad_arguments, "_PLACES", {}):

@@ -247,7 +247,7 @@ async def restart(cluster: Cluster, node_id: int, program: type[Replicated]) -> 
     """Restart a node, and wait until the nodes agree on a leader. A call forwarded to a stopped
     node would have an unknown outcome.
     """
-    await cluster.stop(node_id)
+    await cluster.stop(node_id, crash=True)
     cluster.machine = program  # type: ignore[assignment]  # any state machine works
     await cluster.start(node_id)
     await eventually(lambda: any(_all_follow(node, cluster) for node in cluster.running()))
@@ -259,7 +259,7 @@ def _all_follow(leader: SimNode, cluster: Cluster) -> bool:
     )
 
 
-async def test_a_rolling_upgrade_node_by_node(virtual_time: None) -> None:
+async def test_a_rolling_upgrade_node_by_node() -> None:
     with trio.fail_after(300):
         async with trio.open_nursery() as nursery:
             cluster = Cluster(nursery, machine=Ledger)  # type: ignore[arg-type]  # any state machine works
@@ -292,9 +292,7 @@ async def test_a_rolling_upgrade_node_by_node(virtual_time: None) -> None:
             nursery.cancel_scope.cancel()
 
 
-async def test_an_outdated_node_stops_the_group_and_resumes_with_newer_code(
-    virtual_time: None,
-) -> None:
+async def test_an_outdated_node_stops_the_group_and_resumes_with_newer_code() -> None:
     with trio.fail_after(300):
         async with trio.open_nursery() as nursery:
             cluster = Cluster(nursery, machine=Ledger2)  # type: ignore[arg-type]  # any state machine works

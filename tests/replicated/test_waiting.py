@@ -118,7 +118,7 @@ async def roles(cluster):
 
 
 @pytest.mark.parametrize("kind", [Board, SlowBoard])
-async def test_a_command_wakes_only_the_queries_of_its_topic(virtual_time, kind):
+async def test_a_command_wakes_only_the_queries_of_its_topic(kind):
     async with raft_cluster(kind) as cluster, trio.open_nursery() as nursery:
         await cluster.object.pin("first")
         objects = [cluster.object, *map(cluster.on, cluster.node_ids)]
@@ -160,7 +160,7 @@ async def test_a_database_query_waits(tmp_path):
 
 @pytest.mark.parametrize("method", ["find", "find_here"])
 @pytest.mark.parametrize("fault", ["crash", "isolate", "transfer"])
-async def test_waiters_follow_a_new_leader(virtual_time, fault, method):
+async def test_waiters_follow_a_new_leader(fault, method):
     async with boards() as (cluster, start), connect(cluster) as client:
         leader, follower = await roles(cluster)
         objects = client.open(1, Board), follower.machines[1], follower.up._caller.open(1, Board)
@@ -178,7 +178,7 @@ async def test_waiters_follow_a_new_leader(virtual_time, fault, method):
             assert await call.within(3) == await follower.machines[1].find("a")
 
 
-async def test_a_waiter_that_was_cut_off_is_served_from_a_snapshot(virtual_time):
+async def test_a_waiter_that_was_cut_off_is_served_from_a_snapshot():
     config = GroupConfig(snapshot_entries=10, keep_entries=1)
     async with boards(group_config=config) as (cluster, start):
         leader, follower = await roles(cluster)
@@ -198,7 +198,7 @@ async def test_a_waiter_that_was_cut_off_is_served_from_a_snapshot(virtual_time)
 
 @pytest.mark.parametrize("method", ["find", "find_here"])
 @pytest.mark.parametrize("role", [0, 1], ids=["leader", "follower"])
-async def test_a_removed_replica_fails_its_waiters_and_proxies_move_on(virtual_time, role, method):
+async def test_a_removed_replica_fails_its_waiters_and_proxies_move_on(role, method):
     async with boards() as (cluster, start):
         node = (await roles(cluster))[role]
         rest = {*cluster.node_ids} - {node.node_id}
@@ -212,7 +212,7 @@ async def test_a_removed_replica_fails_its_waiters_and_proxies_move_on(virtual_t
         assert isinstance(await own.within(3), NotLeaderError)
 
 
-async def test_waiters_fail_when_their_group_stops(virtual_time):
+async def test_waiters_fail_when_their_group_stops():
     async with boards(nodes=1) as (cluster, start):
         call = start(cluster.nodes[1].machines[1].find, "a")
         await eventually(lambda: parked(cluster) == 1)
@@ -220,7 +220,7 @@ async def test_waiters_fail_when_their_group_stops(virtual_time):
         assert isinstance(await call.within(1), GroupStoppedError)
 
 
-async def test_relayed_waiters_are_woken_and_learn_of_a_deletion(virtual_time, nursery, limits):
+async def test_relayed_waiters_are_woken_and_learn_of_a_deletion(nursery, limits):
     placement = trioraft.PlacementConfig(objects=[Board], directory=[1, 2, 3])
     cluster = Cluster(nursery, groups=0, placement=lambda _: placement)
     with trio.fail_after(120):
@@ -236,7 +236,7 @@ async def test_relayed_waiters_are_woken_and_learn_of_a_deletion(virtual_time, n
             assert isinstance(await calls[3].within(15), GroupNotFoundError)
 
 
-async def test_an_upgrade_wakes_all_waiters(virtual_time):
+async def test_an_upgrade_wakes_all_waiters():
     class Migrated(Board):
         @migration(version=2)
         def add_a_note(self) -> None:
@@ -250,7 +250,7 @@ async def test_an_upgrade_wakes_all_waiters(virtual_time):
         assert await call.within(0.5) == 99
 
 
-async def test_a_call_by_name_waits(virtual_time):
+async def test_a_call_by_name_waits():
     async with boards(nodes=1) as (cluster, start), connect(cluster) as client:
         board = client.open(1, Board)
         call = start(call_by_name, board, "find", ["a"], {})
@@ -259,7 +259,7 @@ async def test_a_call_by_name_waits(virtual_time):
         assert await call.within(0.1) == await board.find("a")
 
 
-async def test_a_client_polls_a_node_that_cannot_park(virtual_time, monkeypatch):
+async def test_a_client_polls_a_node_that_cannot_park(monkeypatch):
     monkeypatch.delitem(METHODS, "wait")
     async with boards(nodes=1) as (cluster, start), connect(cluster) as client:
         board = client.open(1, Board)
@@ -271,7 +271,7 @@ async def test_a_client_polls_a_node_that_cannot_park(virtual_time, monkeypatch)
         assert await call.within(1) == await board.find("a")
 
 
-async def test_cancelling_or_disconnecting_unparks_a_call(virtual_time):
+async def test_cancelling_or_disconnecting_unparks_a_call():
     async with boards(nodes=1) as (cluster, start):
         async with connect(cluster) as client:
             call = start(client.open(1, Board).find, "a")
@@ -284,7 +284,7 @@ async def test_cancelling_or_disconnecting_unparks_a_call(virtual_time):
         assert parked(cluster) == 0
 
 
-async def test_waiting_takes_the_right_to_query_and_is_reported(virtual_time):
+async def test_waiting_takes_the_right_to_query_and_is_reported():
     async with boards(nodes=1) as (cluster, start):
         node, request = cluster.nodes[1], [1, ["find", {"name": "a"}], "linearizable", 0, 1]
         service = NodeService(node.up._operations, {"reader": trioraft.Rights({"query"})})
@@ -308,7 +308,7 @@ def limits(monkeypatch):
     monkeypatch.setattr(_memory, "RpcServerConfig", config)
 
 
-async def test_waiters_have_a_limit_of_their_own(virtual_time, limits):
+async def test_waiters_have_a_limit_of_their_own(limits):
     async with boards(nodes=1) as (cluster, start), connect(cluster, calls_max=2) as client:
         board, calls = client.open(1, Board), []
         for _ in range(5):
@@ -324,7 +324,7 @@ async def test_waiters_have_a_limit_of_their_own(virtual_time, limits):
         await eventually(lambda: parked(cluster) == 1)
 
 
-async def test_large_waiting_queries_are_limited_by_their_size(virtual_time, monkeypatch):
+async def test_large_waiting_queries_are_limited_by_their_size(monkeypatch):
     config = partial(RpcServerConfig, client_bytes_max=40_000)
     monkeypatch.setattr(_memory, "RpcServerConfig", config)
     async with boards(nodes=1) as (cluster, start), connect(cluster) as client:
@@ -337,7 +337,7 @@ async def test_large_waiting_queries_are_limited_by_their_size(virtual_time, mon
         assert await call.within(0.1) == await board.find(name)
 
 
-async def test_waiters_without_a_leader_do_not_use_up_calls_max(virtual_time):
+async def test_waiters_without_a_leader_do_not_use_up_calls_max():
     async with (
         boards(group_config=GroupConfig(calls_max=3)) as (cluster, start),
         connect(cluster, calls_max=3) as client,
@@ -356,7 +356,7 @@ async def test_waiters_without_a_leader_do_not_use_up_calls_max(virtual_time):
         assert {type(await call.within(2)) for call in calls} == {int}
 
 
-async def test_the_waiters_of_a_client_give_up_together_after_its_patience(virtual_time):
+async def test_the_waiters_of_a_client_give_up_together_after_its_patience():
     async with boards(nodes=1) as (cluster, start), connect(cluster, patience=2) as client:
         calls = [start(client.open(1, Board).find, "a") for _ in range(5)]
         await eventually(lambda: parked(cluster) == 5)
@@ -366,7 +366,7 @@ async def test_the_waiters_of_a_client_give_up_together_after_its_patience(virtu
 
 
 @pytest.mark.parametrize("count", [100, pytest.param(1100, marks=pytest.mark.slow)])
-async def test_many_waiters_of_one_client_renew_at_different_times(virtual_time, count):
+async def test_many_waiters_of_one_client_renew_at_different_times(count):
     async with boards(nodes=1) as (cluster, start), connect(cluster) as client:
         board = client.open(1, Board)
         calls = [start(board.find, "a") for _ in range(count)]
@@ -403,7 +403,7 @@ def test_not_yet_checks_its_arguments(topics, options, message):
         NotYet(*topics, **options)
 
 
-async def test_a_misplaced_not_yet_is_explained(virtual_time):
+async def test_a_misplaced_not_yet_is_explained():
     async with raft_cluster(Board) as cluster:
         with pytest.raises(CommandFailedError, match="only a query can wait"):
             await cluster.object.take()
@@ -411,7 +411,7 @@ async def test_a_misplaced_not_yet_is_explained(virtual_time):
             await cluster.object.idle()
 
 
-async def test_a_malformed_request_is_rejected(virtual_time):
+async def test_a_malformed_request_is_rejected():
     good = [1, ["find", {"name": "a"}], "stale", 0, 1]
     async with (
         boards(nodes=1) as (cluster, _),
@@ -431,7 +431,7 @@ async def test_a_malformed_request_is_rejected(virtual_time):
 # --- the testing kit ------------------------------------------------------------------------------
 
 
-async def test_a_forgotten_notification_is_reported(virtual_time, caplog):
+async def test_a_forgotten_notification_is_reported(caplog):
     async def forget():
         async with raft_cluster(Board) as cluster, trio.open_nursery() as nursery:
             nursery.start_soon(cluster.object.find, "a")

@@ -51,6 +51,7 @@ def test_mistakes_are_named(changes, message):
     assert message in rejection(load, **changes)
 
 
+@pytest.mark.real
 async def test_one_command_admits_a_node():
     first, second = (f"127.0.0.1:{port}" for port in free_ports(2))
 

@@ -17,6 +17,8 @@ import trioraft
 from tests.serve.kit import ALONE, write
 from trioraft.objects import Map
 
+pytestmark = pytest.mark.real
+
 
 def config(more=""):
     return trioraft.load_config(write(ALONE + 'quota = "1KiB"\nhttp = "127.0.0.1:0"\n' + more))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 
+import pytest
 import trio
 
 import trioraft
@@ -67,6 +68,7 @@ def test_the_rights_of_the_cli_page_load():
     }
 
 
+@pytest.mark.real
 async def test_a_program_runs_a_node_from_the_file():
     config = trioraft.load_config(write(ALONE), overrides={"node_id": 1})
     with trio.fail_after(60):

@@ -50,6 +50,7 @@ def test_a_node_may_join_a_cluster_whose_id_is_a_placeholder():
     assert (config.cluster_id, len(config.warnings)) == ("${NAME}", 1)
 
 
+@pytest.mark.real
 async def test_a_node_with_data_under_a_placeholder_warns_and_starts(caplog):
     with trio.fail_after(60):
         async with open_node(load_config(write(ALONE), environ={})):

@@ -33,9 +33,7 @@ class Broad(Journal):
         return super().apply(command, context)
 
 
-async def test_retrying_a_command_that_raised_a_library_error_keeps_the_group_running(
-    virtual_time: None,
-) -> None:
+async def test_retrying_a_command_that_raised_a_library_error_keeps_the_group_running() -> None:
     async with running_cluster(machine=Broad) as cluster:
         with trio.fail_after(60):
             leader, _ = await leader_and_other(cluster)
@@ -134,9 +132,7 @@ class TestNumbers:
             assert await session.propose("y") == 1
         assert group.asked == [(1, 0, b"y")]
 
-    async def test_resuming_an_invalid_session_is_rejected(
-        self, number: Any, virtual_time: None
-    ) -> None:
+    async def test_resuming_an_invalid_session_is_rejected(self, number: Any) -> None:
         async with running_cluster(nodes=1) as cluster:
             for session_id, next_sequence in ((number, 1), (1, number)):
                 with pytest.raises(ConfigError, match="must be an integer from 1"):

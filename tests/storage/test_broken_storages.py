@@ -495,7 +495,7 @@ def reads_what_replaced_it(patch: Patch) -> None:
     "defect, test", [(name, test) for name, (_, tests) in DEFECTS.items() for test in tests]
 )
 async def test_suite_detects_injected_bug(
-    defect: str, test: str, monkeypatch: pytest.MonkeyPatch, virtual_time: None
+    defect: str, test: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     DEFECTS[defect][0](monkeypatch)
     Broken.seeds = range(1, 12)

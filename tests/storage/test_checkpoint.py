@@ -205,9 +205,7 @@ async def _goes_on(disk: SimulatedDisk, found: dict[int, object]) -> None:
 
 
 @pytest.mark.parametrize("room", [0, 300, 511, 512, 600, 1024, 1500, 2000, 2700, 3400, 4000, 4600])
-async def test_no_space_within_a_checkpoint(
-    disk: SimulatedDisk, virtual_time: None, room: int
-) -> None:
+async def test_no_space_within_a_checkpoint(disk: SimulatedDisk, room: int) -> None:
     storage = wal(disk.mount(), max_log_file_size=12_000, space_poll_interval=2.0)
     async with serving(storage):
         groups = await fill(storage)
@@ -305,9 +303,7 @@ async def test_every_byte_of_a_checkpoint_flipped(disk: SimulatedDisk) -> None:
                     assert log.entries[number] == whole.entries[number]
 
 
-async def test_corruption_in_an_old_file_keeps_all_files(
-    disk: SimulatedDisk, virtual_time: None
-) -> None:
+async def test_corruption_in_an_old_file_keeps_all_files(disk: SimulatedDisk) -> None:
     """Checkpoints omit the corrupt group; the others fill many files while the cleaner runs."""
     storage = wal(disk.mount(), max_log_file_size=12_000)
     async with serving(storage):
@@ -344,9 +340,7 @@ async def test_corruption_in_an_old_file_keeps_all_files(
 # -- bounded log size ------------------------------------------------------------------------------
 
 
-async def test_ST_14_an_idle_group_outlives_fifty_files(
-    disk: SimulatedDisk, virtual_time: None
-) -> None:
+async def test_ST_14_an_idle_group_outlives_fifty_files(disk: SimulatedDisk) -> None:
     """The group keeps its vote, members and entries, although the old files are deleted."""
     storage = wal(disk.mount(), max_log_file_size=4096, cleaning=True)
     async with serving(storage):
@@ -412,7 +406,7 @@ async def only_checkpoint(disk: SimulatedDisk) -> str:
 
 
 async def test_corrupt_batch_of_the_only_checkpoint_fails_only_its_groups(
-    disk: SimulatedDisk, monkeypatch: pytest.MonkeyPatch, virtual_time: None
+    disk: SimulatedDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(committer_module, "CHECKPOINT_BATCH_BYTES", 1)
     path = await only_checkpoint(disk)
@@ -441,7 +435,7 @@ async def test_corrupt_batch_of_the_only_checkpoint_fails_only_its_groups(
 
 
 async def test_corrupt_header_in_the_only_checkpoint_fails_all_groups(
-    disk: SimulatedDisk, monkeypatch: pytest.MonkeyPatch, virtual_time: None
+    disk: SimulatedDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(committer_module, "CHECKPOINT_BATCH_BYTES", 1)
     path = await only_checkpoint(disk)

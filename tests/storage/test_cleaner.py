@@ -509,7 +509,7 @@ async def test_no_file_is_deleted_while_a_group_is_corrupt(disk: SimulatedDisk) 
         assert log_files(disk) == [before[-1] + 4], "is_repaired"
 
 
-async def test_corrupt_entries_are_not_moved(disk: SimulatedDisk, virtual_time: None) -> None:
+async def test_corrupt_entries_are_not_moved(disk: SimulatedDisk) -> None:
     """The groups keep running, the file is kept, and the error names it."""
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
@@ -537,9 +537,7 @@ async def test_corrupt_entries_are_not_moved(disk: SimulatedDisk, virtual_time: 
 
 
 @pytest.mark.parametrize("verb", ["mkdir", "create", "write", "sync", "rename", "sync_directory"])
-async def test_failed_move_keeps_the_file_and_is_retried(
-    disk: SimulatedDisk, virtual_time: None, verb: str
-) -> None:
+async def test_failed_move_keeps_the_file_and_is_retried(disk: SimulatedDisk, verb: str) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
     tries: list[float] = []
 
@@ -570,9 +568,7 @@ async def test_failed_move_keeps_the_file_and_is_retried(
     assert (await found_on(disk))[1].entries == log
 
 
-async def test_full_disk_blocks_moves_but_not_deletions(
-    disk: SimulatedDisk, virtual_time: None
-) -> None:
+async def test_full_disk_blocks_moves_but_not_deletions(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192, space_poll_interval=5.0)
     async with serving(storage):
         one, two = await start_group(storage, G1), await start_group(storage, G2)
@@ -590,7 +586,7 @@ async def test_full_disk_blocks_moves_but_not_deletions(
         assert log_files(disk) == [5], "what a compaction frees needs no space"
 
 
-async def test_moving_waits_while_the_log_is_full(disk: SimulatedDisk, virtual_time: None) -> None:
+async def test_moving_waits_while_the_log_is_full(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192, space_poll_interval=0.5)
     async with serving(storage):
         one, two = await start_group(storage, G1), await start_group(storage, G2)
@@ -614,9 +610,7 @@ async def test_moving_waits_while_the_log_is_full(disk: SimulatedDisk, virtual_t
 
 
 @pytest.mark.parametrize("part", ["snapshots", "logs"])
-async def test_failed_pruning_is_retried(
-    disk: SimulatedDisk, virtual_time: None, part: str
-) -> None:
+async def test_failed_pruning_is_retried(disk: SimulatedDisk, part: str) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
         group = await start_group(storage, G1)
@@ -634,9 +628,7 @@ async def test_failed_pruning_is_retried(
         assert cleaning(storage).last_error is None
 
 
-async def test_undeletable_directory_does_not_block_moves(
-    disk: SimulatedDisk, virtual_time: None
-) -> None:
+async def test_undeletable_directory_does_not_block_moves(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
         one, two, three = [await start_group(storage, key) for key in (G1, G2, G3)]
@@ -660,7 +652,7 @@ async def test_undeletable_directory_does_not_block_moves(
 
 @pytest.mark.parametrize("verb", ["mkdir", "create", "write", "sync", "rename", "sync_directory"])
 async def test_entries_are_rewritten_when_the_segment_file_fails(
-    disk: SimulatedDisk, virtual_time: None, verb: str
+    disk: SimulatedDisk, verb: str
 ) -> None:
     """The shared log is still cleaned, and segment files are used again once writable."""
     storage = wal(disk.mount(), max_log_file_size=1 << 16)
@@ -711,9 +703,7 @@ async def test_fallback_rewrite_is_done_in_chunks(
     assert (await found_on(disk))[1].entries == entries(G1, 1, 29, payload=bytes(1000))
 
 
-async def test_group_failing_during_a_move_does_not_block_others(
-    disk: SimulatedDisk, virtual_time: None
-) -> None:
+async def test_group_failing_during_a_move_does_not_block_others(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
         one, gate = await moving(disk, storage, "sync_directory")
@@ -738,9 +728,7 @@ async def test_group_failing_during_a_move_does_not_block_others(
     assert (await found_on(disk))[3].entries == entries(G3, 1, 4)
 
 
-async def test_an_unsynced_install_does_not_take_synced_entries_away(
-    disk: SimulatedDisk, virtual_time: None
-) -> None:
+async def test_an_unsynced_install_does_not_take_synced_entries_away(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount(), max_log_file_size=1 << 16, sync_on_write=False)
     log = entries(G1, 1, 41, payload=bytes(1000))
     async with serving(storage):
@@ -764,7 +752,7 @@ async def test_an_unsynced_install_does_not_take_synced_entries_away(
 
 @pytest.mark.parametrize("is_under_way", [False, True])
 async def test_cleaner_frees_a_full_disk_without_sync_on_write(
-    disk: SimulatedDisk, virtual_time: None, is_under_way: bool
+    disk: SimulatedDisk, is_under_way: bool
 ) -> None:
     """The cleaner frees space although its sync point cannot be written.
 
@@ -791,7 +779,7 @@ async def test_cleaner_frees_a_full_disk_without_sync_on_write(
         assert len(log_files(disk)) <= 2
 
 
-async def test_cleaner_does_not_touch_a_failed_log(disk: SimulatedDisk, virtual_time: None) -> None:
+async def test_cleaner_does_not_touch_a_failed_log(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
         one, two = await start_group(storage, G1), await start_group(storage, G2)
@@ -816,7 +804,7 @@ async def test_cleaner_does_not_touch_a_failed_log(disk: SimulatedDisk, virtual_
     ("verb", "part"), [("remove", LOG), ("sync", "group-1/logs"), ("list", "group-2")]
 )
 async def test_hung_step_is_abandoned_at_shutdown(
-    disk: SimulatedDisk, virtual_time: None, verb: str, part: str
+    disk: SimulatedDisk, verb: str, part: str
 ) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192, shutdown_write_timeout=5.0)
     await storage.open(1, "demo")
@@ -839,7 +827,7 @@ async def test_hung_step_is_abandoned_at_shutdown(
     assert (await found_on(disk))[1].entries == entries(G1, 1, 7, payload=bytes(600))
 
 
-async def test_a_slow_step_is_finished_at_shutdown(disk: SimulatedDisk, virtual_time: None) -> None:
+async def test_a_slow_step_is_finished_at_shutdown(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192, shutdown_write_timeout=5.0)
     await storage.open(1, "demo")
     async with trio.open_nursery() as nursery:
@@ -859,6 +847,7 @@ async def test_a_slow_step_is_finished_at_shutdown(disk: SimulatedDisk, virtual_
     await wal(disk.mount()).open(1, "demo")
 
 
+@pytest.mark.real
 async def test_hung_step_on_a_real_disk_does_not_block_shutdown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -995,7 +984,7 @@ async def test_harness_detects_a_file_deleted_too_early(
 
 @pytest.mark.parametrize("is_planted", [False, True])
 async def test_harness_detects_truncated_entries_that_reappear(
-    monkeypatch: pytest.MonkeyPatch, virtual_time: None, is_planted: bool
+    monkeypatch: pytest.MonkeyPatch, is_planted: bool
 ) -> None:
     """Injected bug: rewriting entries adds them to the log, instead of only relocating them."""
 

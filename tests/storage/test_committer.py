@@ -113,6 +113,7 @@ async def test_a_batch_is_one_write_and_one_sync(disk: SimulatedDisk) -> None:
     assert all(len(log_of(recovery, number)) == 4 for number in range(1, 21))
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("method", ["io_uring", "thread"])
 async def test_a_real_batch_is_one_thread_hop_or_none(
     tmp_path: object, monkeypatch: pytest.MonkeyPatch, method: str
@@ -142,6 +143,7 @@ async def test_a_real_batch_is_one_thread_hop_or_none(
             assert hops == (index if method == "thread" else 0)
 
 
+@pytest.mark.real
 async def test_rollover_with_io_uring_uses_no_thread(
     tmp_path: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -194,9 +196,7 @@ async def test_has_room_until_queue_exceeds_queue_bytes_max(disk: SimulatedDisk)
         assert storage.has_room
 
 
-async def test_sync_age_is_the_age_of_the_batch_in_flight(
-    disk: SimulatedDisk, virtual_time: None
-) -> None:
+async def test_sync_age_is_the_age_of_the_batch_in_flight(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount())
     async with serving(storage):
         group = await start_group(storage, G1)
@@ -330,9 +330,7 @@ async def test_error_while_creating_a_file_poisons_the_log(disk: SimulatedDisk, 
 
 
 @pytest.mark.parametrize("room", [0, 1, 63, 64, 500, 512, 513, 1024, 1100, 1535])
-async def test_ST_6_full_disk_is_recoverable(
-    disk: SimulatedDisk, virtual_time: None, room: int
-) -> None:
+async def test_ST_6_full_disk_is_recoverable(disk: SimulatedDisk, room: int) -> None:
     storage = wal(disk.mount(), space_poll_interval=2.0)
     async with serving(storage):
         one, two = await start_group(storage, G1), await start_group(storage, G2)
@@ -367,9 +365,7 @@ async def test_ST_6_full_disk_is_recoverable(
 
 @pytest.mark.parametrize("verb", ["write", "create", "rename"])
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT])
-async def test_ST_6_no_space_for_a_new_file(
-    disk: SimulatedDisk, virtual_time: None, verb: str, number: int
-) -> None:
+async def test_ST_6_no_space_for_a_new_file(disk: SimulatedDisk, verb: str, number: int) -> None:
     storage = wal(disk.mount(), max_log_file_size=4096)
     async with serving(storage):
         group = await start_group(storage, G1)
@@ -403,7 +399,7 @@ async def test_ST_6_truncation_that_cannot_be_synced_poisons_the_log(disk: Simul
 
 
 async def test_ST_6_a_crash_while_the_disk_is_full_loses_nothing_confirmed(
-    disk: SimulatedDisk, virtual_time: None
+    disk: SimulatedDisk,
 ) -> None:
     storage = wal(disk.mount())
     async with serving(storage):
@@ -459,9 +455,7 @@ async def test_ST_8_name_of_a_new_file_is_durable_before_its_first_batch(
 # -- cancellation and shutdown ---------------------------------------------------------------------
 
 
-async def test_a_cancelled_committer_waits_for_its_write(
-    disk: SimulatedDisk, virtual_time: None
-) -> None:
+async def test_a_cancelled_committer_waits_for_its_write(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount(), shutdown_write_timeout=5.0)
     await storage.open(1, "demo")
     async with trio.open_nursery() as nursery:
@@ -501,7 +495,7 @@ async def test_a_committer_under_steady_load_can_be_cancelled(disk: SimulatedDis
     assert index < 25
 
 
-async def test_hung_write_is_abandoned_at_shutdown(disk: SimulatedDisk, virtual_time: None) -> None:
+async def test_hung_write_is_abandoned_at_shutdown(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount(), shutdown_write_timeout=5.0)
     await storage.open(1, "demo")
     outcome: list[BaseException] = []
@@ -558,9 +552,7 @@ async def test_closing_works_while_cancelled(disk: SimulatedDisk) -> None:
     await wal(disk.mount()).open(1, "demo")
 
 
-async def test_a_cancelled_open_releases_the_directory(
-    disk: SimulatedDisk, virtual_time: None
-) -> None:
+async def test_a_cancelled_open_releases_the_directory(disk: SimulatedDisk) -> None:
     for verb in (
         "lock",
         "mkdir",

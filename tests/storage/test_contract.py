@@ -58,6 +58,7 @@ class TestWalOnASimulatedDisk(StorageSuite):
         return wal_on(self._disk.mount())
 
 
+@pytest.mark.real
 class TestWalOnRealFiles(StorageSuite):
     """Each restart follows a clean shutdown."""
 

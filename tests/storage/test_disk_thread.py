@@ -11,6 +11,8 @@ import trio.testing
 from trioraft.storage import _disk_thread
 from trioraft.storage._disk_thread import DiskThread
 
+pytestmark = pytest.mark.real
+
 
 def disk_threads() -> set[threading.Thread]:
     return {thread for thread in threading.enumerate() if thread.name == "trioraft disk"}

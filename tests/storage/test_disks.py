@@ -18,6 +18,8 @@ from trioraft.observe import Repeats
 from trioraft.storage import DiskCall, NoSpaceError, RealDisk, SimulatedDisk, _disk, _disk_thread
 from trioraft.storage._disk import Disk
 
+pytestmark = pytest.mark.real
+
 
 async def test_read_falls_back_to_a_thread_without_nonblocking_preadv(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -278,9 +280,7 @@ async def test_a_dead_process_has_no_effect() -> None:
     await disk.mount().lock("d")
 
 
-async def test_call_in_flight_during_a_power_failure_has_no_further_effect(
-    virtual_time: None,
-) -> None:
+async def test_call_in_flight_during_a_power_failure_has_no_further_effect() -> None:
     disk = SimulatedDisk(random.Random(0), write_seconds=5.0, sync_seconds=5.0)
     mount = disk.mount()
     await mount.make_directory("d")

@@ -224,7 +224,7 @@ async def test_writes_and_sync_points_of_a_group_keep_their_order(log: Batches, 
     assert sorted(marks) == sorted(expected)
 
 
-async def test_full_disk_retries_the_same_batch_first(log: Batches, virtual_time: None) -> None:
+async def test_full_disk_retries_the_same_batch_first(log: Batches) -> None:
     async with committing(log) as committer:
         log.errors = [NoSpaceError(28, "simulated"), NoSpaceError(28, "simulated")]
         for sequence in range(1, 4):

@@ -542,9 +542,7 @@ async def test_groups_do_not_wait_for_each_other() -> None:
         await one.listener.wait_confirmed(last)
 
 
-async def test_queueing_time_does_not_count_as_sync_age(
-    disk: SimulatedDisk, virtual_time: None
-) -> None:
+async def test_queueing_time_does_not_count_as_sync_age(disk: SimulatedDisk) -> None:
     """When many groups write at once, the disk is busy but must not be reported as slow or hung."""
     async with serving(storage := on(disk, shutdown_write_timeout=2.0)):
         groups = [await start_group(storage, GroupKey(number)) for number in range(1, 41)]
@@ -642,9 +640,7 @@ async def test_write_in_flight_when_another_log_fails_is_not_confirmed(
         assert not storage.has_room
 
 
-async def test_full_disk_is_reported_once_to_all_groups(
-    disk: SimulatedDisk, virtual_time: None
-) -> None:
+async def test_full_disk_is_reported_once_to_all_groups(disk: SimulatedDisk) -> None:
     async with serving(storage := on(disk)):
         groups = [await start_group(storage, key) for key in (ONE, TWO, THREE)]
         disk.capacity = 1
@@ -716,6 +712,7 @@ async def test_a_full_disk_at_every_step(disk: SimulatedDisk) -> None:
             assert len((await find(storage, ONE)).log) == 11
 
 
+@pytest.mark.real
 async def test_hung_write_is_abandoned_at_shutdown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -749,6 +746,7 @@ async def test_hung_write_is_abandoned_at_shutdown(
         released.set()
 
 
+@pytest.mark.real
 async def test_real_files_of_a_killed_process(tmp_path: Path) -> None:
     """A copy of the directory, taken at any moment, is what a killed process leaves."""
     storage: MultiRaftStorage = FileStorage(

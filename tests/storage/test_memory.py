@@ -85,7 +85,7 @@ async def test_space_and_failure() -> None:
             await storage.create_group(record(TWO))
 
 
-async def test_a_write_takes_time(virtual_time: None) -> None:
+async def test_a_write_takes_time() -> None:
     storage = MemoryStorage(write_seconds=2.0)
     async with serving(storage):
         group = await start_group(storage, ONE)

@@ -367,6 +367,7 @@ def replace_by_a_copy(directory: Path) -> None:
     shutil.copytree(directory.with_name("moved"), directory)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("io_uring", "sync_on_write"), [(True, True), (True, False), (False, True)]
 )

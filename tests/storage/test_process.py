@@ -91,6 +91,7 @@ def test_booleans_must_be_booleans(value: object) -> None:
             kind(**{name: value})
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("kind", [tr.WalStorage, tr.FileStorage, tr.MemoryStorage])
 async def test_storage_and_transport_work_after_failed_starts(kind: Any, tmp_path: Path) -> None:
     storage = kind() if kind is tr.MemoryStorage else kind(tr.StorageConfig(base_dir=tmp_path))

@@ -192,6 +192,7 @@ async def groups_with(storage: WalStorage, groups: int, last: int, size: int) ->
     return started
 
 
+@pytest.mark.real
 async def test_a_lone_read_of_two_megabytes_takes_few_passes_and_no_thread(
     disk: SimulatedDisk,
 ) -> None:
@@ -211,6 +212,7 @@ async def test_concurrent_reads_share_the_work_of_a_pass(disk: SimulatedDisk) ->
         assert await passes_to_load(groups[0], last=last) <= 5, "the shares were given back"
 
 
+@pytest.mark.real
 async def test_many_concurrent_reads_go_through_the_disk_threads(disk: SimulatedDisk) -> None:
     async with serving(storage := wal(disk.mount())):
         groups = await groups_with(storage, 20, 100, 1)
@@ -285,6 +287,7 @@ async def test_open_files_are_bounded_and_deleted_ones_are_closed(
         assert sorted(closed[2:]) == [FIRST, SECOND]
 
 
+@pytest.mark.real
 async def test_a_file_that_is_removed_while_it_is_read_is_closed_by_its_reader(
     disk: SimulatedDisk,
 ) -> None:

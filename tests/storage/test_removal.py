@@ -105,6 +105,7 @@ async def test_a_removed_group_leaves_no_files(disk: SimulatedDisk) -> None:
     assert is_gone(disk), "durably"
 
 
+@pytest.mark.real
 async def test_removed_group_leaves_no_files_on_a_real_disk(tmp_path: object) -> None:
     base = f"{tmp_path}/node"
     storage = WalStorage(StorageConfig(base_dir=base))
@@ -299,7 +300,7 @@ async def test_a_new_incarnation_finds_nothing_of_the_old_one(disk: SimulatedDis
     assert is_gone(disk)
 
 
-async def test_failed_removal_is_retried(disk: SimulatedDisk, virtual_time: None) -> None:
+async def test_failed_removal_is_retried(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
         await furnish(disk, storage)
@@ -512,7 +513,7 @@ async def test_replica_number_does_not_apply_to_another_incarnation(
 
 @pytest.mark.parametrize("touched", [True, False])
 async def test_group_is_unavailable_once_its_removal_is_queued(
-    disk: SimulatedDisk, touched: bool, virtual_time: None
+    disk: SimulatedDisk, touched: bool
 ) -> None:
     """Nothing may be written after the tombstone."""
     async with serving(storage := wal(disk.mount())):

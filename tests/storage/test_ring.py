@@ -35,6 +35,8 @@ from trioraft.testing.storage_suite._parts import (
     start_group,
 )
 
+pytestmark = pytest.mark.real
+
 
 @pytest.fixture
 async def disk(tmp_path: Path) -> Disk:

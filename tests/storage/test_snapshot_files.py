@@ -342,6 +342,7 @@ async def test_cancelled_at_every_step(committed_before: bool) -> None:
     pytest.fail("the story has no end")
 
 
+@pytest.mark.real
 async def test_no_descriptor_leaks_on_a_real_disk(tmp_path: Path) -> None:
     def opened() -> int:
         return sum(str(tmp_path) in _target(descriptor) for descriptor in descriptors.iterdir())

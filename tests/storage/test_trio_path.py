@@ -32,6 +32,8 @@ from trioraft.storage import (
 )
 from trioraft.testing.storage_suite._parts import entries
 
+pytestmark = pytest.mark.real
+
 KINDS = pytest.mark.parametrize("kind", [WalStorage, FileStorage])
 
 

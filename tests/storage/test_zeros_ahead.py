@@ -133,7 +133,7 @@ async def test_corruption_before_the_zeros_is_not_mistaken_for_a_torn_write(
 
 @pytest.mark.parametrize("room", [4 * SECTOR, 4 * SECTOR + 100])
 async def test_disk_without_space_for_zeros_accepts_batches_that_fit(
-    disk: SimulatedDisk, virtual_time: None, room: int
+    disk: SimulatedDisk, room: int
 ) -> None:
     storage = wal(disk.mount())
     async with serving(storage):

@@ -154,6 +154,7 @@ def test_a_full_queue_passes_under_faults() -> None:
     assert (report.reached["messages applied"], report.reached["messages that failed"]) == (8, 0)
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("in_this_process")
 def test_check_accepts_failures_and_a_full_queue() -> None:
     commands = [("front", "start", {}), ("front", "enqueue", {"items": [1, 2, 3]})]

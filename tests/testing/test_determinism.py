@@ -257,6 +257,7 @@ class Door(Replicated):
         return self.state
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("examples", [40, pytest.param(200, marks=pytest.mark.slow)])
 def test_a_good_class_passes(capsys: pytest.CaptureFixture[str], examples: int) -> None:
     check(Good, examples=examples)
@@ -268,11 +269,13 @@ def test_a_good_class_passes(capsys: pytest.CaptureFixture[str], examples: int) 
         check(Door, examples=examples)
 
 
+@pytest.mark.processes
 def test_a_state_change_before_an_error_causes_a_warning() -> None:
     with pytest.warns(UserWarning, match=r"pay\(.*raises KeyError after changing 'accounts'"):
         check(Accounts)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     "kind, text",
     [
@@ -326,6 +329,7 @@ def test_classes_that_cannot_be_checked_are_rejected() -> None:
         check(Good, [("get", {})])
 
 
+@pytest.mark.processes
 def test_a_database_whose_commands_depend_on_the_order_of_rows() -> None:
     check(Table, examples=60)
     with pytest.raises(PropertyViolation, match=r"take\(\).*'jobs'.*rows without ORDER BY"):

@@ -97,6 +97,7 @@ async def test_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     assert_masked(found.value)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("given", [(2, "put", {"body": LOGIN}), (1, "invite", {})])
 def test_check(given: Any) -> None:
     with pytest.raises(PropertyViolation, match=r"RandomQueue\.put") as found:

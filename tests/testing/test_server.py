@@ -9,6 +9,8 @@ import trioraft
 from trioraft.objects import Map, Queue
 from trioraft.testing._server import open_server
 
+pytestmark = pytest.mark.real
+
 
 class Shop(trioraft.Replicated, strict=True):
     @trioraft.command

@@ -287,12 +287,14 @@ def test_check_finds_nondeterminism(kind: Any, commands: Any, text: str) -> None
         check(kind, commands)
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("in_this_process")
 def test_check_accepts_a_program_whose_messages_never_end() -> None:
     commands = [(1, "echo", {"here": 1, "there": 2}), ("shop", *ORDER[0])]
     check({**SHOP, 1: Account, 2: Account}, commands)
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("in_this_process")
 def test_check_generates_commands_for_each_class(capsys: pytest.CaptureFixture[str]) -> None:
     check(SHOP, examples=10)

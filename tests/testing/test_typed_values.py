@@ -112,11 +112,13 @@ def an_order(number: int = 1) -> Order:
 # --- check ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.processes
 def test_generated_values_pass_and_reach_the_state(capsys: pytest.CaptureFixture[str]) -> None:
     check(Shop, examples=8)
     assert not capsys.readouterr().err
 
 
+@pytest.mark.real
 @pytest.mark.slow
 def test_default_factories_run_at_the_caller() -> None:
     orders = an_order(), Order([], by=Coupon(percent=5))
@@ -129,6 +131,7 @@ def test_a_built_in_type_with_typed_values_passes(kind: Any) -> None:
     check(kind, examples=20)
 
 
+@pytest.mark.real
 @pytest.mark.slow
 def test_given_values_of_a_map_are_converted() -> None:
     check(Map[Item], [("put", {"key": "a", "value": Item("tea", Decimal(1))})])
@@ -250,6 +253,7 @@ CASES = {
 }
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     "name", [*[*CASES][:2], *(pytest.param(name, marks=pytest.mark.slow) for name in [*CASES][2:])]
 )
@@ -277,12 +281,14 @@ class Tickets(Replicated):
             self.used[ticket] = time.time_ns()
 
 
+@pytest.mark.real
 @pytest.mark.slow
 def test_typed_results_become_arguments() -> None:
     with pytest.raises(PropertyViolation, match=r"Tickets.use\(ticket='0000.*'used' would differ"):
         check(Tickets, examples=20)
 
 
+@pytest.mark.processes
 def test_the_validators_of_arguments_need_not_be_deterministic(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

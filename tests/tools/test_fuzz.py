@@ -10,6 +10,8 @@ import pytest
 from .fuzz.runner import MEMORY_MAX, Outcome, Target, try_once, warm_up
 from .fuzz.targets import open_targets
 
+pytestmark = pytest.mark.real
+
 
 @pytest.fixture
 def traced_memory() -> Iterator[None]:

@@ -27,6 +27,8 @@ from trioraft.transport._outbox import Outbox, Overflow
 from trioraft.transport._peer import LossReporter, Peer, Sender, SnapshotConnections
 from trioraft.wire import encode_message
 
+pytestmark = pytest.mark.real
+
 Patch = pytest.MonkeyPatch
 
 

@@ -140,7 +140,7 @@ async def calling(seconds: float = 300, **options: Any) -> AsyncIterator[Connect
             yield connection
 
 
-async def test_responses_arrive_in_any_order(virtual_time: None, office: Office) -> None:
+async def test_responses_arrive_in_any_order(office: Office) -> None:
     answers: list[Any] = []
 
     async def ask(key: int) -> None:
@@ -160,7 +160,7 @@ async def test_responses_arrive_in_any_order(virtual_time: None, office: Office)
 
 
 async def test_an_error_ends_its_own_call_only(
-    virtual_time: None, office: Office, caplog: pytest.LogCaptureFixture
+    office: Office, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with calling() as connection, trio.open_nursery() as nursery:
         nursery.start_soon(connection.call, "block", "x")
@@ -178,7 +178,7 @@ async def test_an_error_ends_its_own_call_only(
     assert caplog.records[0].exc_info is not None
 
 
-async def test_a_cancelled_call_ends_its_work(virtual_time: None, office: Office) -> None:
+async def test_a_cancelled_call_ends_its_work(office: Office) -> None:
     async with calling() as connection:
         with trio.move_on_after(1):
             await connection.call("block", "x")
@@ -188,7 +188,7 @@ async def test_a_cancelled_call_ends_its_work(virtual_time: None, office: Office
         assert await connection.call("echo", 1) == 1
 
 
-async def test_response_may_race_with_cancellation(virtual_time: None, office: Office) -> None:
+async def test_response_may_race_with_cancellation(office: Office) -> None:
     async with calling() as connection:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(connection.call, "block", "x")
@@ -201,9 +201,7 @@ async def test_response_may_race_with_cancellation(virtual_time: None, office: O
         assert await connection.call("echo", 2) == 2
 
 
-async def test_the_node_ends_its_work_when_the_caller_is_gone(
-    virtual_time: None, office: Office
-) -> None:
+async def test_the_node_ends_its_work_when_the_caller_is_gone(office: Office) -> None:
     async def program() -> None:
         async with calling() as connection, trio.open_nursery() as calls:
             for key in range(3):
@@ -219,9 +217,7 @@ async def test_the_node_ends_its_work_when_the_caller_is_gone(
     assert office.is_at_rest()
 
 
-async def test_exception_in_the_block_propagates_unwrapped(
-    virtual_time: None, office: Office
-) -> None:
+async def test_exception_in_the_block_propagates_unwrapped(office: Office) -> None:
     with pytest.raises(KeyError, match="the program"):
         async with calling():
             raise KeyError("the program")
@@ -239,7 +235,7 @@ async def test_exception_in_the_block_propagates_unwrapped(
     ids=["closed", "in the middle of a frame", "garbage", "a question", "flow-control window"],
 )
 async def test_a_lost_connection_fails_the_calls_at_once(
-    virtual_time: None, office: Office, last_words: bytes, is_closed: bool
+    office: Office, last_words: bytes, is_closed: bool
 ) -> None:
     errors: list[Exception] = []
 
@@ -266,7 +262,7 @@ async def test_a_lost_connection_fails_the_calls_at_once(
             await connection.call("echo", 1)
 
 
-async def test_unresponsive_node_counts_as_lost(virtual_time: None, office: Office) -> None:
+async def test_unresponsive_node_counts_as_lost(office: Office) -> None:
     config = TcpTransportConfig(read_timeout=30, ping_interval=10)
     async with calling(3000, config=config) as connection:
         await trio.sleep(1000)  # pings keep an idle connection
@@ -287,7 +283,7 @@ def lose_what_is_sent(end: Any) -> None:
     end.send_stream.send_all_hook, end.send_stream.close_hook = swallow, None
 
 
-async def test_a_stream_arrives_part_by_part(virtual_time: None, office: Office) -> None:
+async def test_a_stream_arrives_part_by_part(office: Office) -> None:
     async with calling() as connection, connection.stream("stream", 100, 300) as parts:
         assert [part async for part in parts] == [bytes([n]) * 300 for n in range(100)]
         assert [part async for part in parts] == []
@@ -295,7 +291,7 @@ async def test_a_stream_arrives_part_by_part(virtual_time: None, office: Office)
             assert [part async for part in empty] == [b"", b""]
 
 
-async def test_stream_is_flow_controlled_by_the_client(virtual_time: None, office: Office) -> None:
+async def test_stream_is_flow_controlled_by_the_client(office: Office) -> None:
     async with calling() as connection:
         async with connection.stream("stream", 1000) as parts:
             await wait_all_tasks_blocked()
@@ -310,7 +306,7 @@ async def test_stream_is_flow_controlled_by_the_client(virtual_time: None, offic
         assert office.desk.cancelled == [1000]
 
 
-async def test_stream_error_is_raised_after_its_parts(virtual_time: None, office: Office) -> None:
+async def test_stream_error_is_raised_after_its_parts(office: Office) -> None:
     async with calling() as connection, connection.stream("stream", 3, 1, "no more") as parts:
         seen = []
         with pytest.raises(BusyError, match="no more"):
@@ -319,9 +315,7 @@ async def test_stream_error_is_raised_after_its_parts(virtual_time: None, office
         assert len(seen) == 3
 
 
-async def test_one_client_gets_at_most_a_quarter_of_the_request_slots(
-    virtual_time: None, office: Office
-) -> None:
+async def test_one_client_gets_at_most_a_quarter_of_the_request_slots(office: Office) -> None:
     async with calling() as one, calling() as two, trio.open_nursery() as nursery:
         for key in range(4):
             nursery.start_soon(one.call, "block", key)
@@ -335,7 +329,7 @@ async def test_one_client_gets_at_most_a_quarter_of_the_request_slots(
         nursery.cancel_scope.cancel()
 
 
-async def test_all_callers_together_are_bounded(virtual_time: None, office: Office) -> None:
+async def test_all_callers_together_are_bounded(office: Office) -> None:
     async with AsyncExitStack() as stack:
         *others, last = [await stack.enter_async_context(calling()) for _ in range(5)]
         async with trio.open_nursery() as nursery:
@@ -348,7 +342,7 @@ async def test_all_callers_together_are_bounded(virtual_time: None, office: Offi
             nursery.cancel_scope.cancel()
 
 
-async def test_bytes_in_flight_are_bounded(virtual_time: None, office: Office) -> None:
+async def test_bytes_in_flight_are_bounded(office: Office) -> None:
     async with calling() as connection, trio.open_nursery() as nursery:
         # A single request may exceed the client's share.
         assert len(await connection.call("echo", bytes(400_000))) == 400_000
@@ -360,9 +354,7 @@ async def test_bytes_in_flight_are_bounded(virtual_time: None, office: Office) -
         nursery.cancel_scope.cancel()
 
 
-async def test_pending_stream_parts_count_as_bytes_in_flight(
-    virtual_time: None, office: Office
-) -> None:
+async def test_pending_stream_parts_count_as_bytes_in_flight(office: Office) -> None:
     async with calling() as connection:
         async with connection.stream("stream", 20, 200_000):
             await wait_all_tasks_blocked()
@@ -373,7 +365,7 @@ async def test_pending_stream_parts_count_as_bytes_in_flight(
 
 
 async def test_queued_group_responses_are_bounded(
-    virtual_time: None, office: Office, monkeypatch: pytest.MonkeyPatch
+    office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replies: list[Reply] = []
     monkeypatch.setattr(office.desk, "ask", lambda _caller, _request, reply: replies.append(reply))
@@ -393,9 +385,7 @@ async def test_queued_group_responses_are_bounded(
     assert office.is_at_rest()
 
 
-async def test_oversized_request_or_result_error_names_the_limit(
-    virtual_time: None, office: Office
-) -> None:
+async def test_oversized_request_or_result_error_names_the_limit(office: Office) -> None:
     limit = office.server._config.frame_bytes_max
     async with calling() as connection:
         with pytest.raises(EntryTooLargeError, match=f"node 1 accepts at most {limit}"):
@@ -410,9 +400,7 @@ async def test_oversized_request_or_result_error_names_the_limit(
         assert await connection.call("echo", 1) == 1
 
 
-async def test_client_that_does_not_read_is_disconnected(
-    virtual_time: None, office: Office
-) -> None:
+async def test_client_that_does_not_read_is_disconnected(office: Office) -> None:
     office.make_pair = trio.testing.lockstep_stream_pair
     office.server._config = RpcServerConfig(read_timeout=300, write_timeout=30)
     caller = await raw(office)
@@ -453,7 +441,6 @@ async def raw(office: Office, **fields: Any) -> Any:
     ids=["length", "head", "answer", "number", "cut"],
 )
 async def test_client_that_violates_the_protocol_is_disconnected(
-    virtual_time: None,
     office: Office,
     frames: list[bytes],
     reason: str,
@@ -471,7 +458,7 @@ async def test_client_that_violates_the_protocol_is_disconnected(
         assert await connection.call("echo", 1) == 1
 
 
-async def test_late_ack_or_cancel_is_ignored(virtual_time: None, office: Office) -> None:
+async def test_late_ack_or_cancel_is_ignored(office: Office) -> None:
     caller = await raw(office)
     await caller.send_all(encode_call(Taken(7, 1)) + encode_call(Cancel(8)))
     await caller.send_all(encode_call(Request(9, "echo", [5])))
@@ -480,7 +467,7 @@ async def test_late_ack_or_cancel_is_ignored(virtual_time: None, office: Office)
     assert decode_call(frames.next_frame() or b"") == Answer(9, 5)
 
 
-async def test_silent_client_is_disconnected(virtual_time: None, office: Office) -> None:
+async def test_silent_client_is_disconnected(office: Office) -> None:
     await raw(office)
     assert office.server.statistics().clients == 1
     await trio.sleep(31)
@@ -496,7 +483,7 @@ async def test_silent_client_is_disconnected(virtual_time: None, office: Office)
     ids=["calls", "asks"],
 )
 async def test_flood_does_not_starve_other_clients(
-    make: Any, count: int, most: int, virtual_time: None, office: Office
+    make: Any, count: int, most: int, office: Office
 ) -> None:
     office.server._config = RpcServerConfig(client_requests_max=4 * count)
     flood = await raw(office)
@@ -511,7 +498,7 @@ async def test_flood_does_not_starve_other_clients(
 # --- the handshake --------------------------------------------------------------------------------
 
 
-async def test_client_of_another_cluster_is_rejected(virtual_time: None, office: Office) -> None:
+async def test_client_of_another_cluster_is_rejected(office: Office) -> None:
     with pytest.raises(TransportError, match="is in cluster 'other', but this node") as caught:
         async with calling(cluster_id="other"):
             pass
@@ -519,9 +506,7 @@ async def test_client_of_another_cluster_is_rejected(virtual_time: None, office:
     assert "test" not in str(caught.value)
 
 
-async def test_only_local_clients_may_omit_the_cluster_id(
-    virtual_time: None, office: Office
-) -> None:
+async def test_only_local_clients_may_omit_the_cluster_id(office: Office) -> None:
     async with calling():
         pass
     office.remote = ELSEWHERE
@@ -533,7 +518,7 @@ async def test_only_local_clients_may_omit_the_cluster_id(
     assert office.desk.callers == [Caller(ELSEWHERE)]
 
 
-async def test_client_slots_are_bounded(virtual_time: None, office: Office) -> None:
+async def test_client_slots_are_bounded(office: Office) -> None:
     office.server._config = RpcServerConfig(clients_max=1)
     async with calling():
         with pytest.raises(TransportError, match="all 1 client slots are in use") as caught:
@@ -545,7 +530,7 @@ async def test_client_slots_are_bounded(virtual_time: None, office: Office) -> N
         pass
 
 
-async def test_node_without_a_service_rejects_clients(virtual_time: None, office: Office) -> None:
+async def test_node_without_a_service_rejects_clients(office: Office) -> None:
     office.service = None  # type: ignore[assignment]  # a transport without a node
     with pytest.raises(TransportError, match="does not accept clients") as caught:
         async with calling():
@@ -554,7 +539,6 @@ async def test_node_without_a_service_rejects_clients(virtual_time: None, office
 
 
 async def test_older_node_rejects_clients_cleanly(
-    virtual_time: None,
     office: Office,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -587,7 +571,6 @@ HELLO_FRAME = encode_frame([encode_hello(Hello("", 0, 0, NO_STORE, 0, CLIENT))])
     ids=["http", "closed", "silent"],
 )
 async def test_connecting_to_a_non_node_gives_a_specific_error(
-    virtual_time: None,
     office: Office,
     monkeypatch: pytest.MonkeyPatch,
     answer: bytes | None,
@@ -611,9 +594,7 @@ async def test_connecting_to_a_non_node_gives_a_specific_error(
     assert "127.0.0.1:5001" in str(caught.value)
 
 
-async def test_unresponsive_host_is_reported_as_away(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_unresponsive_host_is_reported_as_away(monkeypatch: pytest.MonkeyPatch) -> None:
     """The connection is not refused: there is no response at all."""
 
     async def open_stream(*_: object) -> trio.abc.Stream:
@@ -640,6 +621,7 @@ def socketless_port() -> Iterator[str]:
         yield f"127.0.0.1:{bound.getsockname()[1]}"
 
 
+@pytest.mark.real
 async def test_error_reports_that_nothing_is_listening() -> None:
     with socketless_port() as address, trio.fail_after(5):
         with pytest.raises(
@@ -668,7 +650,7 @@ class CancelAt(trio.abc.Instrument):
             trio.lowlevel.current_trio_token().run_sync_soon(self.scope.cancel)
 
 
-async def test_cancellation_at_any_step_leaks_nothing(virtual_time: None, office: Office) -> None:
+async def test_cancellation_at_any_step_leaks_nothing(office: Office) -> None:
     async def use() -> None:
         async with calling() as connection, connection.stream("stream", 10) as parts:
             assert await connection.call("echo", 1) == 1

@@ -18,7 +18,7 @@ def linked(buffers):
     return CallLink(ours, buffers=buffers, **limits), theirs
 
 
-async def test_large_requests_take_turns(virtual_time, nursery):
+async def test_large_requests_take_turns(nursery):
     buffers, frame = Buffers(MIB), encode_frame([bytes(2 * MIB)])
     received, finish = [], trio.Event()
 
@@ -41,7 +41,7 @@ async def test_large_requests_take_turns(virtual_time, nursery):
     assert (received, buffers.incoming) == ([2 * MIB] * 20, 0)
 
 
-async def test_a_slow_upload_does_not_time_out_its_sender(virtual_time, nursery):
+async def test_a_slow_upload_does_not_time_out_its_sender(nursery):
     node, stream = linked(Buffers(16 * MIB))
     client = CallLink(stream, frame_bytes_max=16 * MIB, read_timeout=4, write_timeout=30)
     frame = encode_frame([bytes(MIB)])
@@ -61,7 +61,7 @@ async def test_a_slow_upload_does_not_time_out_its_sender(virtual_time, nursery)
     assert trio.current_time() > 16
 
 
-async def test_a_client_that_does_not_read_holds_the_budget_until_it_is_closed(virtual_time):
+async def test_a_client_that_does_not_read_holds_the_budget_until_it_is_closed():
     buffers = Buffers(MIB)
     (stalled, _), (other, _) = linked(buffers), linked(buffers)
     assert stalled.can_buffer(2 * MIB)

@@ -42,11 +42,13 @@ def _fast_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("trioraft.transport._peer.RETRY_SECONDS", 0.05)
 
 
+@pytest.mark.real
 class TestTcp(TransportSuite):
     async def make_endpoint(self, node: ServedNode) -> Endpoint:
         return Endpoint(TcpTransport(CONFIG), RpcServer(ANYWHERE, node))
 
 
+@pytest.mark.real
 class TestTls(TransportSuite):
     @pytest.fixture(autouse=True)
     def _mint(self, tmp_path: Path) -> None:
@@ -74,6 +76,7 @@ class TestQuic(TestTls):
         return Endpoint(transport, RpcServer(server, node, credentials))
 
 
+@pytest.mark.real
 class TestUnixSockets(TransportSuite):
     """Each endpoint gets a new path, and no socket file may be left behind."""
 

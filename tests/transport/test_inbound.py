@@ -81,7 +81,7 @@ async def blocked_link() -> AsyncIterator[Link]:
             link.scope.cancel()
 
 
-async def test_full_channel_stops_the_reader_and_drops_nothing(virtual_time: None) -> None:
+async def test_full_channel_stops_the_reader_and_drops_nothing() -> None:
     async with blocked_link() as link:
         await link.write(frame(1), frame(2))
         with trio.move_on_after(1) as third:

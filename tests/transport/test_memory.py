@@ -86,7 +86,7 @@ async def cluster(
         nursery.cancel_scope.cancel()
 
 
-async def test_send_methods_reach_the_receiver(virtual_time: None) -> None:
+async def test_send_methods_reach_the_receiver() -> None:
     async with cluster() as (_, nodes, _nursery):
         nodes[1].transport.send_append_entries(2, [append(1, 2, size=10), append(1, 2, group=8)])
         nodes[1].transport.send_vote(2, [vote(1, 2)])
@@ -103,9 +103,7 @@ async def test_send_methods_reach_the_receiver(virtual_time: None) -> None:
         assert not nodes[1].transport.has_room(9)
 
 
-async def test_both_sides_are_notified_of_a_connection_and_check_each_other(
-    virtual_time: None,
-) -> None:
+async def test_both_sides_are_notified_of_a_connection_and_check_each_other() -> None:
     async with cluster() as (_, nodes, _nursery):
         assert sorted(nodes[1].receiver.connected_peers) == [2] * 4 + [3] * 4, (
             "once for each lane in each direction"
@@ -115,9 +113,7 @@ async def test_both_sides_are_notified_of_a_connection_and_check_each_other(
         assert nodes[1].peer(2).connects == 2
 
 
-async def test_partition_drops_messages_in_flight_and_is_reported_once(
-    virtual_time: None,
-) -> None:
+async def test_partition_drops_messages_in_flight_and_is_reported_once() -> None:
     async with cluster() as (network, nodes, _):
         network.set_delay(0.5)
         await nodes[1].send_votes(2, 1)
@@ -137,7 +133,7 @@ async def test_partition_drops_messages_in_flight_and_is_reported_once(
         assert nodes[2].receiver.frames == [(1, [vote(1, 2, term=2)])]
 
 
-async def test_one_way_partition_leaves_the_other_direction(virtual_time: None) -> None:
+async def test_one_way_partition_leaves_the_other_direction() -> None:
     async with cluster() as (network, nodes, _):
         network.cut_one_way(1, 2)
         nodes[1].transport.send_vote(2, [vote(1, 2)])
@@ -149,7 +145,7 @@ async def test_one_way_partition_leaves_the_other_direction(virtual_time: None) 
         assert nodes[1].peer(2).connected_lanes == 2
 
 
-async def test_isolated_node(virtual_time: None) -> None:
+async def test_isolated_node() -> None:
     async with cluster() as (network, nodes, _):
         network.isolate(3)
         nodes[1].transport.send_vote(2, [vote(1, 2)])
@@ -163,7 +159,7 @@ async def test_isolated_node(virtual_time: None) -> None:
         ) == (1, [], [])
 
 
-async def test_delay_with_jitter_keeps_the_order_of_a_link(virtual_time: None) -> None:
+async def test_delay_with_jitter_keeps_the_order_of_a_link() -> None:
     async with cluster() as (network, nodes, _):
         network.set_delay(0.1, 0.4, source=1, target=2)
         began = trio.current_time()
@@ -176,7 +172,7 @@ async def test_delay_with_jitter_keeps_the_order_of_a_link(virtual_time: None) -
         assert nodes[2].receiver.envelopes[1:] == [vote(1, 2, term=term) for term in range(1, 51)]
 
 
-async def test_loss_is_silent_and_ends_no_connection(virtual_time: None) -> None:
+async def test_loss_is_silent_and_ends_no_connection() -> None:
     async with cluster() as (network, nodes, _):
         network.set_loss(0.5, source=1)
         await nodes[1].send_votes(2, 400)
@@ -209,9 +205,7 @@ def test_same_seed_gives_the_same_network_conditions() -> None:
     assert len({weather(seed) for seed in range(5)}) > 1
 
 
-async def test_killed_node_is_dead_at_once_and_what_it_had_sent_arrives(
-    virtual_time: None,
-) -> None:
+async def test_killed_node_is_dead_at_once_and_what_it_had_sent_arrives() -> None:
     async with cluster() as (network, nodes, _nursery):
         network.set_delay(0.1)
         await nodes[1].send_votes(2, 1)
@@ -230,7 +224,7 @@ async def test_killed_node_is_dead_at_once_and_what_it_had_sent_arrives(
         assert nodes[1].receiver.unreachable_peers == []
 
 
-async def test_restarted_node_takes_the_place_of_the_killed_one(virtual_time: None) -> None:
+async def test_restarted_node_takes_the_place_of_the_killed_one() -> None:
     async with cluster() as (network, nodes, nursery):
         network.set_delay(0.5)
         await nodes[1].send_votes(2, 1)
@@ -250,9 +244,7 @@ async def test_restarted_node_takes_the_place_of_the_killed_one(virtual_time: No
         assert identity(1, incarnation=2) in nodes[2].receiver.checked
 
 
-async def test_stopped_node_frees_its_id_and_a_duplicate_is_rejected(
-    virtual_time: None,
-) -> None:
+async def test_stopped_node_frees_its_id_and_a_duplicate_is_rejected() -> None:
     async with cluster() as (network, nodes, nursery):
         with pytest.raises(trio.BusyResourceError):
             await MemoryNode(network, identity(1)).transport.serve(identity(1), FakeReceiver())
@@ -264,7 +256,7 @@ async def test_stopped_node_frees_its_id_and_a_duplicate_is_rejected(
         nursery.cancel_scope.cancel()
 
 
-async def test_stopping_node_rejects_connections(virtual_time: None) -> None:
+async def test_stopping_node_rejects_connections() -> None:
     """This holds at every step of the shutdown."""
     async with cluster() as (network, nodes, _):
         nodes[1].transport.set_address(4, "memory:4")
@@ -280,9 +272,7 @@ async def test_stopping_node_rejects_connections(virtual_time: None) -> None:
                         await send_pieces(nodes[1].transport, 4, b"x")
 
 
-async def test_rejections_match_a_real_handshake_and_are_retried_with_backoff(
-    virtual_time: None,
-) -> None:
+async def test_rejections_match_a_real_handshake_and_are_retried_with_backoff() -> None:
     network = MemoryNetwork()
     async with trio.open_nursery() as nursery:
         one = MemoryNode(network, identity(1, cluster="other"))
@@ -308,7 +298,7 @@ async def test_rejections_match_a_real_handshake_and_are_retried_with_backoff(
         nursery.cancel_scope.cancel()
 
 
-async def test_unknown_removed_and_own_peers(virtual_time: None) -> None:
+async def test_unknown_removed_and_own_peers() -> None:
     async with cluster() as (_, nodes, _nursery):
         nodes[1].transport.send_vote(9, [vote(1, 9)])
         nodes[1].transport.send_heartbeat_batch(9, pulse())
@@ -325,7 +315,7 @@ async def test_unknown_removed_and_own_peers(virtual_time: None) -> None:
         assert len(nodes[2].receiver.frames) == 1
 
 
-async def test_connection_is_bounded_in_bytes(virtual_time: None) -> None:
+async def test_connection_is_bounded_in_bytes() -> None:
     """Data in flight fills the connection, then the sender's queue; later messages are dropped."""
     config = TcpTransportConfig(queue_bytes_max=10_000, batch_bytes_max=1024)
     async with cluster(config=config) as (network, nodes, _):
@@ -344,9 +334,7 @@ async def test_connection_is_bounded_in_bytes(virtual_time: None) -> None:
         assert nodes[1].peer(2).queued_bytes == nodes[1].peer(2).queued_messages == 0
 
 
-async def test_snapshot_chunks_arrive_in_order_with_backpressure(
-    virtual_time: None,
-) -> None:
+async def test_snapshot_chunks_arrive_in_order_with_backpressure() -> None:
     async with cluster() as (network, nodes, _):
         taker = nodes[2].receiver
         assert isinstance(taker, SnapshotTaker)
@@ -374,9 +362,7 @@ async def test_snapshot_chunks_arrive_in_order_with_backpressure(
             network.cut(1, 2)
 
 
-async def test_snapshot_to_a_receiver_without_snapshot_support_fails(
-    virtual_time: None,
-) -> None:
+async def test_snapshot_to_a_receiver_without_snapshot_support_fails() -> None:
     network = MemoryNetwork()
     async with trio.open_nursery() as nursery:
         one = MemoryNode(network, identity(1))

@@ -22,6 +22,8 @@ from trioraft.transport import QuicAddress, RpcServerConfig, open_stream, parse_
 from trioraft.transport.quic import _dialler, _listener, _stream
 from trioraft.transport.quic._stream import WINDOW
 
+pytestmark = pytest.mark.real
+
 QUIC = RpcServerConfig(bind_addr="quic://127.0.0.1:0")
 
 

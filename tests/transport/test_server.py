@@ -37,6 +37,8 @@ from trioraft.wire import (
     encode_pulse,
 )
 
+pytestmark = pytest.mark.real
+
 FAST = TcpTransportConfig(backoff_min=0.05, backoff_max=0.2)
 
 

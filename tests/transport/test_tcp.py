@@ -46,6 +46,8 @@ from trioraft.transport._outbox import Outbox, Overflow, SendRound
 from trioraft.transport._tcp import open_tcp, quick_receive
 from trioraft.wire import BodyKind, Envelope, Forward, FrameReader, Settings
 
+pytestmark = pytest.mark.real
+
 
 async def test_three_send_methods_reach_the_receiver() -> None:
     async with pair() as (one, two, _):
@@ -153,7 +155,7 @@ async def connection(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_ping_waits_for_the_rest_of_a_frame(virtual_time: None) -> None:
+async def test_a_ping_waits_for_the_rest_of_a_frame() -> None:
     config = TcpTransportConfig(ping_interval=10)
     async with connection(lambda stream: stream, config) as (outbox, send_round, theirs):
         reader, bodies = FrameReader(1 << 23), list[bytes]()

@@ -49,7 +49,7 @@ async def wired(
         nursery.cancel_scope.cancel()
 
 
-async def test_pings_keep_idle_connections_open(virtual_time: None) -> None:
+async def test_pings_keep_idle_connections_open() -> None:
     async with wired() as (one, _two, _):
         await trio.sleep(3600)
         assert (one.peer(2).connects, one.peer(2).connected_lanes) == (2, 2)
@@ -58,7 +58,7 @@ async def test_pings_keep_idle_connections_open(virtual_time: None) -> None:
         assert one.peer(2).frames_received == asked
 
 
-async def test_busy_connections_are_pinged_too(virtual_time: None) -> None:
+async def test_busy_connections_are_pinged_too() -> None:
     """Heartbeats never pause or fill the socket buffer, so only a ping detects a dead peer."""
     async with wired(TcpTransportConfig(ping_interval=2)) as (one, two, _):
         for sequence in range(1, 201):
@@ -69,7 +69,7 @@ async def test_busy_connections_are_pinged_too(virtual_time: None) -> None:
 
 
 async def test_half_open_peer_is_noticed_within_read_timeout_of_a_ping(
-    virtual_time: None, caplog: pytest.LogCaptureFixture
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with wired(TcpTransportConfig(ping_interval=5, read_timeout=7)) as (one, _two, cable):
         cable.lose_what_is_sent()
@@ -87,7 +87,7 @@ async def test_half_open_peer_is_noticed_within_read_timeout_of_a_ping(
         assert one.peer(2).connected_lanes == 0
 
 
-async def test_reader_closes_after_read_timeout_of_silence(virtual_time: None) -> None:
+async def test_reader_closes_after_read_timeout_of_silence() -> None:
     async with wired(
         TcpTransportConfig(ping_interval=20),
         server=RpcServerConfig(bind_addr="127.0.0.1:0", read_timeout=8),
@@ -104,16 +104,14 @@ async def test_reader_closes_after_read_timeout_of_silence(virtual_time: None) -
         assert one.receiver.unreachable_peers == [2]
 
 
-async def test_peer_that_sends_unsolicited_data_is_disconnected(virtual_time: None) -> None:
+async def test_peer_that_sends_unsolicited_data_is_disconnected() -> None:
     async with wired() as (one, _two, cable):
         await cable.ends[0][1].send_all(PING)
         await trio.sleep(0.001)
         await one.receiver.wait(lambda: 2 in one.receiver.unreachable_peers)
 
 
-async def test_write_timeout_ends_a_peer_that_pings_and_never_reads(
-    virtual_time: None,
-) -> None:
+async def test_write_timeout_ends_a_peer_that_pings_and_never_reads() -> None:
     node = Node(identity(2), server=RpcServerConfig(bind_addr="127.0.0.1:0", write_timeout=3))
     async with trio.open_nursery() as nursery:
         ours, theirs = trio.testing.lockstep_stream_pair()
@@ -133,7 +131,7 @@ async def test_write_timeout_ends_a_peer_that_pings_and_never_reads(
     "answer, reason", [(b"\x01", "the response to a ping is not a pong"), (b"", "frame of 0 bytes")]
 )
 async def test_wrong_response_to_a_ping_ends_the_connection(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch, answer: bytes, reason: str
+    monkeypatch: pytest.MonkeyPatch, answer: bytes, reason: str
 ) -> None:
     monkeypatch.setattr("trioraft.transport._inbound.PONG", encode_frame([answer]))
     async with wired() as (one, _two, _):
@@ -142,7 +140,7 @@ async def test_wrong_response_to_a_ping_ends_the_connection(
 
 
 async def test_peer_that_closes_instead_of_responding_to_a_ping(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def fail(self: InboundReader) -> None:
         raise trio.BrokenResourceError
@@ -153,9 +151,7 @@ async def test_peer_that_closes_instead_of_responding_to_a_ping(
         assert one.peer(2).last_refusal == "closed: the peer closed the connection"
 
 
-async def test_deadline_of_an_earlier_frame_does_not_end_an_idle_connection(
-    virtual_time: None,
-) -> None:
+async def test_deadline_of_an_earlier_frame_does_not_end_an_idle_connection() -> None:
     async with wired(TcpTransportConfig(write_timeout=1)) as (one, two, _):
         one.transport.send_vote(2, [vote(1, 2)])
         await trio.sleep(5)
@@ -164,7 +160,7 @@ async def test_deadline_of_an_earlier_frame_does_not_end_an_idle_connection(
         assert one.receiver.unreachable_peers == []
 
 
-async def test_connection_that_breaks_in_a_write(virtual_time: None) -> None:
+async def test_connection_that_breaks_in_a_write() -> None:
     async with wired() as (one, _two, cable):
 
         async def fail() -> None:
@@ -177,9 +173,7 @@ async def test_connection_that_breaks_in_a_write(virtual_time: None) -> None:
         assert one.peer(2).last_refusal == "broken: the connection broke"
 
 
-async def test_unencodable_heartbeat_is_dropped_alone(
-    virtual_time: None, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_unencodable_heartbeat_is_dropped_alone(caplog: pytest.LogCaptureFixture) -> None:
     async with wired() as (one, two, _):
         huge = pulse(1)
         huge.lines = (PulseLine(PulseKind.ATTACH, GroupKey(1), 1),) * (PULSE_LINES_MAX + 1)
@@ -191,7 +185,7 @@ async def test_unencodable_heartbeat_is_dropped_alone(
         assert "node heartbeat to node 2 that cannot be sent" in caplog.text
 
 
-async def test_TP_14_peer_that_is_down_for_an_hour(virtual_time: None) -> None:
+async def test_TP_14_peer_that_is_down_for_an_hour() -> None:
     """Attempts are bounded and jittered, memory is flat, and it reconnects within two seconds."""
     async with wired(is_up=False) as (one, two, cable):
         before = 0
@@ -221,7 +215,7 @@ async def test_TP_14_peer_that_is_down_for_an_hour(virtual_time: None) -> None:
         assert two.receiver.envelopes == []
 
 
-async def test_retry_now_ends_a_wait(virtual_time: None) -> None:
+async def test_retry_now_ends_a_wait() -> None:
     async with wired(TcpTransportConfig(backoff_max=60, backoff_min=60), is_up=False) as (
         one,
         _two,
@@ -238,9 +232,7 @@ async def test_retry_now_ends_a_wait(virtual_time: None) -> None:
         assert len(cable.attempts) == 4
 
 
-async def test_retry_now_resets_the_backoff(
-    virtual_time: None,
-) -> None:
+async def test_retry_now_resets_the_backoff() -> None:
     async with wired(TcpTransportConfig(backoff_min=0.1, backoff_max=100), is_up=False) as (
         one,
         _two,
@@ -253,9 +245,7 @@ async def test_retry_now_resets_the_backoff(
         assert len(cable.attempts) - count >= 2 * 3
 
 
-async def test_rejected_dialer_backs_off_despite_retry_now(
-    virtual_time: None,
-) -> None:
+async def test_rejected_dialer_backs_off_despite_retry_now() -> None:
     async with wired(is_up=False) as (one, two, cable):
         two.receiver.refusal = "wrong-store: no"
         cable.is_up = True
@@ -268,9 +258,7 @@ async def test_rejected_dialer_backs_off_despite_retry_now(
         assert len(cable.attempts) - count <= 2 * (10 + 20)
 
 
-async def test_peer_that_accepts_and_closes_at_once_is_not_dialled_in_a_tight_loop(
-    virtual_time: None,
-) -> None:
+async def test_peer_that_accepts_and_closes_at_once_is_not_dialled_in_a_tight_loop() -> None:
     async with wired(is_up=False) as (one, two, cable):
         real = two.server.serve_stream
 
@@ -284,7 +272,7 @@ async def test_peer_that_accepts_and_closes_at_once_is_not_dialled_in_a_tight_lo
         assert len(cable.attempts) <= 2 * 100 / 0.5 + 20
 
 
-async def test_long_lived_connection_resets_the_backoff(virtual_time: None) -> None:
+async def test_long_lived_connection_resets_the_backoff() -> None:
     async with wired(TcpTransportConfig(backoff_min=0.1, backoff_max=50), is_up=False) as (
         one,
         two,
@@ -301,7 +289,7 @@ async def test_long_lived_connection_resets_the_backoff(virtual_time: None) -> N
         assert (len(cable.attempts) - count, one.peer(2).connected_lanes) == (2, 2)
 
 
-async def test_connect_timeout_covers_the_handshake(virtual_time: None) -> None:
+async def test_connect_timeout_covers_the_handshake() -> None:
     async with wired(TcpTransportConfig(connect_timeout=4, backoff_max=0.1), is_up=False) as (
         one,
         _two,
@@ -332,7 +320,7 @@ def test_backoff_uses_the_given_random_generator() -> None:
     assert draws[0] == draws[1] != draws[2]
 
 
-async def test_wakeup_is_kept_and_has_one_waiter(virtual_time: None) -> None:
+async def test_wakeup_is_kept_and_has_one_waiter() -> None:
     wakeup = Wakeup()
     wakeup.set()
     await wakeup.wait()
@@ -348,7 +336,7 @@ async def test_wakeup_is_kept_and_has_one_waiter(virtual_time: None) -> None:
 
 
 async def test_retry_now_is_rate_limited_for_a_flapping_peer(
-    virtual_time: None, caplog: pytest.LogCaptureFixture
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     """A node calls `retry_now` whenever a connection opens, in either direction.
 

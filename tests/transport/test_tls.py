@@ -292,7 +292,7 @@ async def tls_pair(one: TlsConfig, two: TlsConfig) -> tuple[TlsStream, TlsStream
     return streams[1], streams[2], below[0]
 
 
-async def test_streams_carry_everything_in_order(mint: Mint, virtual_time: None) -> None:
+async def test_streams_carry_everything_in_order(mint: Mint) -> None:
     with trio.fail_after(5):
         one, two, _ = await tls_pair(mint.make(1), mint.make(2))
         assert peer_name(one) == PeerName.of_node("test", 2)
@@ -316,7 +316,7 @@ async def test_streams_carry_everything_in_order(mint: Mint, virtual_time: None)
         assert await two.receive_some() == b""
 
 
-async def test_changed_bytes_end_the_stream(mint: Mint, virtual_time: None) -> None:
+async def test_changed_bytes_end_the_stream(mint: Mint) -> None:
     with trio.fail_after(5):
         one, two, below = await tls_pair(mint.make(1), mint.make(2))
         data = bytearray(one.seal(b"pay 5"))
@@ -329,7 +329,7 @@ async def test_changed_bytes_end_the_stream(mint: Mint, virtual_time: None) -> N
             two.seal(b"more")
 
 
-async def test_handshake_times_out(mint: Mint, virtual_time: None) -> None:
+async def test_handshake_times_out(mint: Mint) -> None:
     ours, theirs = trio.testing.memory_stream_pair()
     began = trio.current_time()
     for begin in (Credentials(mint.make()).client_stream, Credentials(mint.make()).server_stream):
@@ -340,7 +340,7 @@ async def test_handshake_times_out(mint: Mint, virtual_time: None) -> None:
     assert trio.current_time() - began == pytest.approx(20)
 
 
-async def test_connection_closed_during_the_handshake(mint: Mint, virtual_time: None) -> None:
+async def test_connection_closed_during_the_handshake(mint: Mint) -> None:
     ours, theirs = trio.testing.memory_stream_pair()
     said = ssl.MemoryBIO()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -354,9 +354,7 @@ async def test_connection_closed_during_the_handshake(mint: Mint, virtual_time: 
     assert caught.value.kind == "closed"
 
 
-async def test_rejected_side_gets_the_reason_when_its_send_fails(
-    mint: Mint, virtual_time: None
-) -> None:
+async def test_rejected_side_gets_the_reason_when_its_send_fails(mint: Mint) -> None:
     """In TLS 1.3, the client finishes its handshake before the server checks its certificate."""
     ours, theirs = trio.testing.memory_stream_pair()
     other = Mint(mint.directory, "other")
@@ -374,7 +372,7 @@ async def test_rejected_side_gets_the_reason_when_its_send_fails(
             await stream.send_all(b"hello")
 
 
-async def test_other_implementations_of_tls_are_understood(mint: Mint, virtual_time: None) -> None:
+async def test_other_implementations_of_tls_are_understood(mint: Mint) -> None:
     ours, theirs = trio.testing.memory_stream_pair()
     tls = mint.make("ops")
     context = ssl.create_default_context(cafile=tls.authorities)
@@ -393,7 +391,7 @@ async def test_other_implementations_of_tls_are_understood(mint: Mint, virtual_t
             assert [await stream.receive_some() for _ in range(3)] == [b"hello", b"", b""]
 
 
-async def test_data_after_close_notify_is_ignored(mint: Mint, virtual_time: None) -> None:
+async def test_data_after_close_notify_is_ignored(mint: Mint) -> None:
     with trio.fail_after(5):
         one, two, below = await tls_pair(mint.make(1), mint.make(2))
         with pytest.raises(ssl.SSLWantReadError):
@@ -402,7 +400,7 @@ async def test_data_after_close_notify_is_ignored(mint: Mint, virtual_time: None
         assert [await two.receive_some() for _ in range(2)] == [b"", b""]
 
 
-async def test_openssl_error_is_chained_as_the_cause(mint: Mint, virtual_time: None) -> None:
+async def test_openssl_error_is_chained_as_the_cause(mint: Mint) -> None:
     with pytest.RaisesGroup(TlsError) as caught:
         await tls_pair(mint.make(1), Mint(mint.directory, "other").make(2))
     assert isinstance(caught.value.exceptions[0].__cause__, ssl.SSLCertVerificationError)
@@ -411,6 +409,7 @@ async def test_openssl_error_is_chained_as_the_cause(mint: Mint, virtual_time: N
 # Nodes.
 
 
+@pytest.mark.real
 async def test_all_connections_are_encrypted(mint: Mint, node_on: Any) -> None:
     """Covers both connections, snapshots, and messages that the scheduler writes directly."""
     one = node_on(1, mint.make(1))
@@ -458,6 +457,7 @@ async def _open_wire(wires: list[Wire], address: Address) -> Wire:
     return wires[-1]
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("side", ["dialling", "accepting"])
 async def test_corruption_in_transit_is_logged(
     mint: Mint, caplog: pytest.LogCaptureFixture, side: str
@@ -475,6 +475,7 @@ async def test_corruption_in_transit_is_logged(
         await until(lambda: re.search(f"{about[side]}: {text}", caplog.text) is not None)
 
 
+@pytest.mark.real
 async def test_TP_10_replayed_connection_is_rejected(mint: Mint) -> None:
     recorded: list[Wire] = []
     one = node(1, mint.make(1), open_stream=partial(_open_wire, recorded))
@@ -499,6 +500,7 @@ async def _refused(one: Node, two: Node) -> tuple[str, dict[str, int]]:
         return one.peer(2).last_refusal, refusals(two)
 
 
+@pytest.mark.real
 async def test_a_stolen_certificate_of_node_3_is_not_node_1(mint: Mint, node_on: Any) -> None:
     told, noted = await _refused(node_on(1, mint.make(3)), node_on(2, mint.make(2)))
     assert told.startswith(
@@ -508,6 +510,7 @@ async def test_a_stolen_certificate_of_node_3_is_not_node_1(mint: Mint, node_on:
     assert set(noted) == {"wrong-node"}
 
 
+@pytest.mark.real
 async def test_dialer_sends_no_hello_to_a_node_with_the_wrong_certificate(
     mint: Mint, node_on: Any
 ) -> None:
@@ -517,18 +520,21 @@ async def test_dialer_sends_no_hello_to_a_node_with_the_wrong_certificate(
     assert two.receiver.checked == []
 
 
+@pytest.mark.real
 async def test_client_certificate_is_not_accepted_for_a_node(mint: Mint, node_on: Any) -> None:
     told, noted = await _refused(node_on(1, mint.make("1")), node_on(2, mint.make(2)))
     assert "belongs to client 1 of cluster 'test', not to node 1" in told
     assert set(noted) == {"wrong-node"}
 
 
+@pytest.mark.real
 async def test_a_node_of_another_cluster_with_the_same_authority(mint: Mint, node_on: Any) -> None:
     told, noted = await _refused(node_on(1, mint.make(1, cluster="b")), node_on(2, mint.make(2)))
     assert "belongs to node 1 of cluster 'b', not to node 1 of cluster 'test'" in told
     assert set(noted) == {"wrong-cluster"}
 
 
+@pytest.mark.real
 async def test_an_unknown_authority_is_named_on_both_sides(
     mint: Mint, node_on: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -542,6 +548,7 @@ async def test_an_unknown_authority_is_named_on_both_sides(
     assert "its CA is missing from `authorities`" in caplog.text
 
 
+@pytest.mark.real
 async def test_dialing_side_rejects_an_unknown_authority(
     mint: Mint, node_on: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -554,6 +561,7 @@ async def test_dialing_side_rejects_an_unknown_authority(
     assert set(noted) <= {"refused-certificate"}
 
 
+@pytest.mark.real
 async def test_a_certificate_that_expires_while_its_node_runs(
     mint: Mint, node_on: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -578,6 +586,7 @@ def _let_pass(
     return [own]
 
 
+@pytest.mark.real
 async def test_a_caller_without_a_certificate(mint: Mint, node_on: Any) -> None:
     two = node_on(2, mint.make(2))
     with trio.fail_after(10):
@@ -595,6 +604,7 @@ async def test_a_caller_without_a_certificate(mint: Mint, node_on: Any) -> None:
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.real
 async def test_old_tls_versions_are_rejected(mint: Mint, node_on: Any) -> None:
     tls = mint.make(1)
     two = node_on(2, mint.make(2))
@@ -628,6 +638,7 @@ def test_no_first_frame_begins_like_tls() -> None:
     assert HELLO_BYTES_MAX < 1 << 16 < FRAME_BYTES_LIMIT
 
 
+@pytest.mark.real
 async def test_plaintext_is_rejected_with_a_reason(mint: Mint) -> None:
     told, noted = await _refused(node(1, None), node(2, mint.make(2)))
     assert told == (
@@ -637,6 +648,7 @@ async def test_plaintext_is_rejected_with_a_reason(mint: Mint) -> None:
     assert set(noted) == {"plain-text"}
 
 
+@pytest.mark.real
 async def test_tls_to_a_plaintext_node_reports_missing_certificates(mint: Mint) -> None:
     told, noted = await _refused(node(1, mint.make(1)), node(2, None))
     assert told.startswith("no-tls: ")
@@ -644,6 +656,7 @@ async def test_tls_to_a_plaintext_node_reports_missing_certificates(mint: Mint) 
     assert set(noted) == {"no-certificate"}
 
 
+@pytest.mark.real
 async def test_with_insecure_both_are_accepted_and_tls_is_dialled_first(mint: Mint) -> None:
     """Covers each step of a migration from plaintext to TLS, with nodes at most one step apart."""
     plain, both = partial(node, tls=None), partial(node, is_open=True)
@@ -658,6 +671,7 @@ async def test_with_insecure_both_are_accepted_and_tls_is_dialled_first(mint: Mi
             assert [one.peer(2).encrypted_lanes, two.peer(1).encrypted_lanes] == [encrypted] * 2
 
 
+@pytest.mark.real
 async def test_without_insecure_no_plain_text_is_dialled(mint: Mint) -> None:
     """An attacker who aborts TLS handshakes must not be able to force a downgrade to plaintext."""
     heard: list[bytes] = []

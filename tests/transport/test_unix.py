@@ -41,6 +41,8 @@ from trioraft.transport import (
 from trioraft.transport._tcp import open_unix, open_unix_listener
 from trioraft.wire import PING, PONG, FrameReader, Hello, decode_welcome, encode_frame, encode_hello
 
+pytestmark = pytest.mark.real
+
 LIMIT = 107 if sys.platform == "linux" else 103
 
 

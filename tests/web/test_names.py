@@ -18,8 +18,6 @@ from trioraft.manager import _listing, event_history_of
 from trioraft.web import _site
 from trioraft.web._site import Site
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
-
 
 async def search(site: Site, **query: object) -> Any:
     deferred = ask(site, "/names", urlencode(query)).deferred
@@ -39,7 +37,7 @@ async def test_the_list_has_open_closed_remote_and_lost_groups() -> None:
         await first.up.open("b here", Jobs).finish()
         await settle(cluster)
         assert (await search(Site(first.up), search="here"))["groups"][0]["leader"] == 1
-        await cluster.stop(1)
+        await cluster.stop(1, crash=True)
         await cluster.start(1)
         await cluster.crash(3)
         await trio.sleep(20)

@@ -21,6 +21,8 @@ from tests.web.kit import open_node
 from trioraft.web import _server
 from trioraft.web._site import STREAMS_MAX
 
+pytestmark = pytest.mark.real
+
 TOKEN = "a token of the test"
 
 

@@ -21,7 +21,7 @@ TOKEN = "a token of the test"
 DOCS = Path(__file__).parents[2] / "docs" / "monitoring.md"
 
 
-async def test_all_routes_respond(virtual_time: None) -> None:
+async def test_all_routes_respond() -> None:
     async with open_node(groups=3) as manager:
         site = Site(manager)
         for path in ("/", "/page.css", "/page.js", "/icon.svg"):
@@ -94,9 +94,7 @@ async def test_only_web_pages_are_linked() -> None:
             Site(manager, pages={1: "javascript:alert(1)"})
 
 
-async def test_metrics_follow_the_conventions_and_are_documented(
-    virtual_time: None,
-) -> None:
+async def test_metrics_follow_the_conventions_and_are_documented() -> None:
     async with running_cluster(groups=5) as cluster:
         leader = await cluster.leader()
         await leader.group().propose("x")
@@ -111,9 +109,7 @@ async def test_metrics_follow_the_conventions_and_are_documented(
     assert set(COUNTERS) == {field.name for field in attrs.fields(trioraft.Counters)}
 
 
-async def test_the_number_of_series_does_not_grow_with_the_groups(
-    virtual_time: None,
-) -> None:
+async def test_the_number_of_series_does_not_grow_with_the_groups() -> None:
     sizes = []
     for groups in (10, 200):
         async with open_node(groups) as manager:
@@ -125,7 +121,7 @@ def numbers_of(piece: bytes) -> list[int]:
     return [int(number) for number in re.findall(rb"^id: \d+-(\d+)$", piece, re.MULTILINE)]
 
 
-async def test_events_resume_from_the_last_event_id(virtual_time: None) -> None:
+async def test_events_resume_from_the_last_event_id() -> None:
     async with open_node(groups=3) as manager:
         site = Site(manager)
         stream = ask(site, "/events").stream
@@ -146,9 +142,7 @@ async def test_events_resume_from_the_last_event_id(virtual_time: None) -> None:
         assert numbers_of(await other_start.next_piece()) == [1, 2, 3]
 
 
-async def test_a_reader_gets_the_report_once_a_second(
-    virtual_time: None,
-) -> None:
+async def test_a_reader_gets_the_report_once_a_second() -> None:
     async with open_node() as manager:
         stream = EventStream(Site(manager), "", with_report=True)
         began = trio.current_time()
@@ -164,9 +158,7 @@ async def test_readers_are_bounded() -> None:
         assert ask(site, "/events").status == 503
 
 
-async def test_a_node_with_only_single_voter_groups_is_ready_without_peers(
-    virtual_time: None,
-) -> None:
+async def test_a_node_with_only_single_voter_groups_is_ready_without_peers() -> None:
     async with running_cluster(members=(1,)) as cluster:
         await cluster.crash(2, 3)
         await trio.sleep(30)
@@ -181,7 +173,6 @@ async def test_a_node_with_only_single_voter_groups_is_ready_without_peers(
 
 
 async def test_a_failing_health_monitor_does_not_stop_the_node(
-    virtual_time: None,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -200,9 +191,7 @@ async def test_a_failing_health_monitor_does_not_stop_the_node(
         assert value_of(ask(site, "/status"))["is_well"]
 
 
-async def test_health_follows_the_disk_and_the_other_nodes(
-    virtual_time: None,
-) -> None:
+async def test_health_follows_the_disk_and_the_other_nodes() -> None:
     async with running_cluster() as cluster:
         leader = await cluster.leader()
         site = Site(leader.up)

@@ -201,6 +201,7 @@ def test_a_decoding_error_does_not_affect_later_calls() -> None:
             assert decode_value(encode_value([1, {"a": [b"x"]}])) == [1, {"a": [b"x"]}]
 
 
+@pytest.mark.real
 def test_threads_decode_at_the_same_time() -> None:
     def decode(number: int) -> bool:
         value = [number, {str(number): [number] * 50}]

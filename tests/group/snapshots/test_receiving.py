@@ -54,9 +54,7 @@ async def settle() -> None:
 
 
 class TestWhole:
-    async def test_a_stream_becomes_a_file_and_one_message_for_the_core(
-        self, virtual_time: None
-    ) -> None:
+    async def test_a_stream_becomes_a_file_and_one_message_for_the_core(self) -> None:
         end = End(FOLLOWER)
         async with running(end):
             await feed(end, OFFER)
@@ -73,9 +71,7 @@ class TestWhole:
             )
             assert_nothing_left(end)
 
-    async def test_the_snapshot_is_installed_only_after_its_file_is_committed(
-        self, virtual_time: None
-    ) -> None:
+    async def test_the_snapshot_is_installed_only_after_its_file_is_committed(self) -> None:
         end = End(FOLLOWER)
         end.files.blocked["commit"] = trio.Event()
         async with running(end):
@@ -89,7 +85,7 @@ class TestWhole:
             await settle()
             assert end.take_answers() == [("ARRIVED", 0)]
 
-    async def test_a_lost_response_is_repeated(self, virtual_time: None) -> None:
+    async def test_a_lost_response_is_repeated(self) -> None:
         end = End(FOLLOWER)
         async with running(end):
             await feed(end, *PIECES)
@@ -99,6 +95,7 @@ class TestWhole:
             assert end.take_answers() == [("ARRIVED", 0), ("ARRIVED", 0)]
             assert end.files.calls.count("create") == 1
 
+    @pytest.mark.real
     async def test_with_real_threads(self, mock_clock: trio.testing.MockClock) -> None:
         end = End(FOLLOWER)
         async with running(end):
@@ -109,9 +106,7 @@ class TestWhole:
 
 
 class TestOrder:
-    async def test_a_lost_chunk_is_requested_once_and_later_chunks_do_not_block(
-        self, virtual_time: None
-    ) -> None:
+    async def test_a_lost_chunk_is_requested_once_and_later_chunks_do_not_block(self) -> None:
         end = End(FOLLOWER)
         async with running(end):
             await feed(end, OFFER, PIECES[0])
@@ -124,13 +119,13 @@ class TestOrder:
             await settle()
             assert end.take_answers() == [("ARRIVED", 0)]
 
-    async def test_a_second_lost_chunk_is_requested_too(self, virtual_time: None) -> None:
+    async def test_a_second_lost_chunk_is_requested_too(self) -> None:
         end = End(FOLLOWER)
         async with running(end):
             await feed(end, OFFER, PIECES[0], PIECES[2], PIECES[1], PIECES[3])
             assert end.take_answers()[1:] == [("CONTINUE", PIECE), ("CONTINUE", 2 * PIECE)]
 
-    async def test_duplicate_and_overlapping_chunks_are_ignored(self, virtual_time: None) -> None:
+    async def test_duplicate_and_overlapping_chunks_are_ignored(self) -> None:
         end = End(FOLLOWER)
         other = cut(DATA, OFFER, size=700)
         async with running(end):
@@ -141,7 +136,7 @@ class TestOrder:
             assert end.files.whole == {AT: DATA}
             assert end.answers[-1] == ("ARRIVED", 0)
 
-    async def test_out_of_order_chunks_are_not_buffered(self, virtual_time: None) -> None:
+    async def test_out_of_order_chunks_are_not_buffered(self) -> None:
         end = End(FOLLOWER)
         async with running(end), trio.open_nursery() as nursery:
             await feed(end, OFFER)
@@ -158,9 +153,7 @@ class TestOrder:
             assert done == 20
 
     @pytest.mark.parametrize("number", range(20))
-    async def test_any_order_over_several_connections(
-        self, virtual_time: None, number: int
-    ) -> None:
+    async def test_any_order_over_several_connections(self, number: int) -> None:
         """Each connection preserves order, and lost chunks are requested again."""
         chance = random.Random(number)
         end = End(FOLLOWER)
@@ -186,7 +179,7 @@ class TestOrder:
                     await settle()
             assert end.files.whole == {AT: DATA}
 
-    async def test_a_slow_disk_applies_backpressure(self, virtual_time: None) -> None:
+    async def test_a_slow_disk_applies_backpressure(self) -> None:
         end = End(FOLLOWER)
         end.files.seconds = 0.1
         async with running(end):
@@ -213,7 +206,7 @@ class TestRefused:
         ],
     )
     async def test_a_misaddressed_or_malformed_chunk_is_dropped(
-        self, virtual_time: None, changes: dict[str, Any], reason: str
+        self, changes: dict[str, Any], reason: str
     ) -> None:
         end = End(FOLLOWER)
         async with running(end):
@@ -222,14 +215,14 @@ class TestRefused:
             assert end.core.dropped == {reason: 1}
             assert (end.replies, end.files.calls, end.events) == ([], [], [])
 
-    async def test_a_chunk_from_a_former_replica_is_dropped(self, virtual_time: None) -> None:
+    async def test_a_chunk_from_a_former_replica_is_dropped(self) -> None:
         end = End(FOLLOWER)
         end.core.members.add(Member(4, EntryId(1, 9)))
         async with running(end):
             await feed(end, attrs.evolve(OFFER, source=Member(4, EntryId(1, 8))))
             assert end.core.dropped == {"former replica": 1}
 
-    async def test_a_snapshot_from_an_unknown_leader_is_accepted(self, virtual_time: None) -> None:
+    async def test_a_snapshot_from_an_unknown_leader_is_accepted(self) -> None:
         """The entry that added the leader is in the snapshot, but not in this replica's log."""
         end, stranger = End(FOLLOWER), Member(9, EntryId(2, 90))
         async with running(end):
@@ -247,7 +240,7 @@ class TestRefused:
         ],
     )
     async def test_a_stale_or_implausible_snapshot_goes_to_the_core_and_is_not_stored(
-        self, virtual_time: None, changes: dict[str, Any]
+        self, changes: dict[str, Any]
     ) -> None:
         end = End(FOLLOWER)
         end.core.commit_index = 50
@@ -265,9 +258,7 @@ class TestRefused:
             assert end.installs == [message, message]
             assert end.files.calls == []
 
-    async def test_an_offer_of_the_current_snapshot_does_not_delete_it(
-        self, virtual_time: None
-    ) -> None:
+    async def test_an_offer_of_the_current_snapshot_does_not_delete_it(self) -> None:
         """The leader offers the snapshot that this replica already has, and that its log needs."""
         end = End(FOLLOWER)
         end.files.whole[AT] = DATA
@@ -278,7 +269,7 @@ class TestRefused:
             assert end.files.whole == {AT: DATA}
             assert "remove" not in end.files.calls
 
-    async def test_a_stopped_group_ignores_chunks(self, virtual_time: None) -> None:
+    async def test_a_stopped_group_ignores_chunks(self) -> None:
         end = End(FOLLOWER)
         async with running(end):
             await end.stop()
@@ -291,9 +282,7 @@ class TestOneAtATime:
         "better",
         [offer(make_file(NEWER), NEWER), offer(make_file(seed=1), term=TERM + 1, source=Member(3))],
     )
-    async def test_a_newer_snapshot_replaces_the_one_in_flight(
-        self, virtual_time: None, better: SnapshotPiece
-    ) -> None:
+    async def test_a_newer_snapshot_replaces_the_one_in_flight(self, better: SnapshotPiece) -> None:
         data = make_file(better.at, seed=1 if better.at == AT else 0)
         end = End(FOLLOWER)
         async with running(end):
@@ -309,7 +298,7 @@ class TestOneAtATime:
             await settle()
             assert end.files.whole == {better.at: data}
 
-    async def test_a_new_leader_resumes_the_same_snapshot(self, virtual_time: None) -> None:
+    async def test_a_new_leader_resumes_the_same_snapshot(self) -> None:
         end, later = End(FOLLOWER), Member(3)
         same = attrs.evolve(OFFER, source=later, term=TERM + 1)
         async with running(end):
@@ -325,7 +314,7 @@ class TestOneAtATime:
                 (later, TERM + 1)
             ]
 
-    async def test_two_leaders_of_different_terms_at_once(self, virtual_time: None) -> None:
+    async def test_two_leaders_of_different_terms_at_once(self) -> None:
         end, later = End(FOLLOWER), make_file(NEWER)
         old, new = PIECES, cut(later, offer(later, NEWER, term=TERM + 1, source=Member(3)))
         async with running(end):
@@ -336,7 +325,7 @@ class TestOneAtATime:
             assert end.files.whole == {NEWER: later}
             assert [message.term for message in end.installs] == [TERM + 1]
 
-    async def test_a_higher_term_ends_the_stream_of_a_lower_one(self, virtual_time: None) -> None:
+    async def test_a_higher_term_ends_the_stream_of_a_lower_one(self) -> None:
         end = End(FOLLOWER)
         async with running(end):
             await feed(end, OFFER, *PIECES[:3])
@@ -346,7 +335,7 @@ class TestOneAtATime:
             assert set(end.take_answers()) == {("ARRIVED", 0)}
             assert end.files.whole == {}
 
-    async def test_a_term_that_ends_while_the_file_is_synced(self, virtual_time: None) -> None:
+    async def test_a_term_that_ends_while_the_file_is_synced(self) -> None:
         """The core rejects the snapshot. The file stays, because a local snapshot may be about to
         use the same name.
         """
@@ -363,9 +352,7 @@ class TestOneAtATime:
             assert "remove" not in end.files.calls
             assert end.log.events == []
 
-    async def test_a_file_that_came_too_late_is_left_to_the_storage(
-        self, virtual_time: None
-    ) -> None:
+    async def test_a_file_that_came_too_late_is_left_to_the_storage(self) -> None:
         end = End(FOLLOWER)
         end.files.blocked["commit"] = trio.Event()
         async with running(end):
@@ -379,9 +366,7 @@ class TestOneAtATime:
             await feed(end, OFFER)
             assert end.take_answers()[-1] == ("CONTINUE", 0)  # ready for another transfer
 
-    async def test_a_snapshot_that_is_being_committed_is_not_replaced(
-        self, virtual_time: None
-    ) -> None:
+    async def test_a_snapshot_that_is_being_committed_is_not_replaced(self) -> None:
         end = End(FOLLOWER)
         end.files.blocked["commit"] = trio.Event()
         async with running(end):
@@ -392,7 +377,7 @@ class TestOneAtATime:
             await settle()
             assert end.files.whole == {AT: DATA}
 
-    async def test_a_flood_of_offers_uses_one_slot_and_no_file(self, virtual_time: None) -> None:
+    async def test_a_flood_of_offers_uses_one_slot_and_no_file(self) -> None:
         end = End(FOLLOWER)
         async with running(end):
             for index in range(100, 200):
@@ -400,9 +385,7 @@ class TestOneAtATime:
             assert end.traffic.incoming_now == 1
             assert end.files.calls == []
 
-    async def test_a_flood_of_first_chunks_uses_one_file_at_a_time(
-        self, virtual_time: None
-    ) -> None:
+    async def test_a_flood_of_first_chunks_uses_one_file_at_a_time(self) -> None:
         end = End(FOLLOWER)
         async with running(end):
             for index in range(100, 130):
@@ -411,7 +394,7 @@ class TestOneAtATime:
 
 
 class TestPlaces:
-    async def test_without_a_free_slot_the_response_is_busy(self, virtual_time: None) -> None:
+    async def test_without_a_free_slot_the_response_is_busy(self) -> None:
         end = End(FOLLOWER)
         end.traffic.streams_max = 0
         async with running(end):
@@ -421,9 +404,7 @@ class TestPlaces:
             await feed(end, OFFER)
             assert end.take_answers() == [("CONTINUE", 0)]
 
-    async def test_a_stalled_stream_releases_its_slot_but_keeps_its_file(
-        self, virtual_time: None
-    ) -> None:
+    async def test_a_stalled_stream_releases_its_slot_but_keeps_its_file(self) -> None:
         end = End(FOLLOWER)
         end.traffic.streams_max = 1
         async with running(end):
@@ -447,7 +428,7 @@ class TestPlaces:
             await settle()
             assert end.files.whole == {AT: DATA}
 
-    async def test_an_abandoned_stream_is_discarded(self, virtual_time: None) -> None:
+    async def test_an_abandoned_stream_is_discarded(self) -> None:
         end = End(FOLLOWER)
         async with running(end):
             await feed(end, OFFER, *PIECES[:3])
@@ -458,7 +439,7 @@ class TestPlaces:
             await feed(end, PIECES[3])
             assert end.take_answers() == [("CONTINUE", 0)]
 
-    async def test_any_offer_replaces_a_stalled_stream(self, virtual_time: None) -> None:
+    async def test_any_offer_replaces_a_stalled_stream(self) -> None:
         end, older = End(FOLLOWER), EntryId(2, 90)
         async with running(end):
             await feed(end, OFFER, PIECES[0])
@@ -467,7 +448,7 @@ class TestPlaces:
             assert end.answers[-1] == ("CONTINUE", 0)
             assert end.files.partial == set()
 
-    async def test_a_restarted_receiver_requests_offset_zero(self, virtual_time: None) -> None:
+    async def test_a_restarted_receiver_requests_offset_zero(self) -> None:
         end = End(FOLLOWER)
         async with running(end):
             start = trio.current_time()
@@ -482,7 +463,7 @@ class TestPlaces:
 class TestBadFiles:
     @pytest.mark.parametrize("offset", [0, 20, 1500, len(DATA) - 60, len(DATA) - 1])
     async def test_corruption_is_rejected_with_its_offset_and_leaves_no_file(
-        self, virtual_time: None, offset: int
+        self, offset: int
     ) -> None:
         end = End(FOLLOWER)
         damaged = bytearray(DATA)
@@ -508,9 +489,7 @@ class TestBadFiles:
             make_file(EntryId(1, 100)),
         ],
     )
-    async def test_a_snapshot_of_another_group_or_entry_is_rejected(
-        self, virtual_time: None, data: bytes
-    ) -> None:
+    async def test_a_snapshot_of_another_group_or_entry_is_rejected(self, data: bytes) -> None:
         end = End(FOLLOWER)
         async with running(end):
             await feed(end, *cut(data, offer(data)))
@@ -520,7 +499,7 @@ class TestBadFiles:
             assert (end.files.whole, end.installs) == ({}, [])
             assert_nothing_left(end)
 
-    async def test_a_checksum_mismatch_is_rejected(self, virtual_time: None) -> None:
+    async def test_a_checksum_mismatch_is_rejected(self) -> None:
         end = End(FOLLOWER)
         async with running(end):
             await feed(end, *cut(DATA, attrs.evolve(OFFER, sha256=bytes(32))))
@@ -528,9 +507,7 @@ class TestBadFiles:
             assert end.answers == [("REFUSED", 0)]
             assert end.files.whole == {}
 
-    async def test_a_rejected_snapshot_is_not_accepted_again_for_a_while(
-        self, virtual_time: None
-    ) -> None:
+    async def test_a_rejected_snapshot_is_not_accepted_again_for_a_while(self) -> None:
         end = End(FOLLOWER)
         bad = attrs.evolve(OFFER, sha256=bytes(32))
         async with running(end):
@@ -563,7 +540,7 @@ class TestTrouble:
         ],
     )
     async def test_an_error_is_reported_on_both_sides_and_leaves_no_partial_file(
-        self, virtual_time: None, call: str, error: Exception, answer: str
+        self, call: str, error: Exception, answer: str
     ) -> None:
         end = End(FOLLOWER)
         end.files.errors[call] = error
@@ -583,7 +560,7 @@ class TestTrouble:
             await settle()
             assert end.files.whole == {AT: DATA}
 
-    async def test_a_file_that_cannot_be_removed_stops_nothing(self, virtual_time: None) -> None:
+    async def test_a_file_that_cannot_be_removed_stops_nothing(self) -> None:
         end = End(FOLLOWER)
         end.files.errors |= {"remove": StorageError("removed", "x", "the group was removed")}
         end.files.blocked["commit"] = trio.Event()
@@ -598,9 +575,7 @@ class TestTrouble:
 
 class TestCancellation:
     @pytest.mark.parametrize("call", ["create", "append", None])
-    async def test_a_stream_can_resume_after_its_connection_closes(
-        self, virtual_time: None, call: str | None
-    ) -> None:
+    async def test_a_stream_can_resume_after_its_connection_closes(self, call: str | None) -> None:
         """The connection closes while a chunk waits for the disk, or for an earlier chunk."""
         end = End(FOLLOWER)
         async with running(end):
@@ -625,9 +600,7 @@ class TestCancellation:
             assert end.files.whole == {AT: DATA}
 
     @pytest.mark.parametrize("call", ["create", "append", "commit", "discard", None])
-    async def test_stopping_a_group_leaks_no_file_slot_or_task(
-        self, virtual_time: None, call: str | None
-    ) -> None:
+    async def test_stopping_a_group_leaks_no_file_slot_or_task(self, call: str | None) -> None:
         end = End(FOLLOWER)
         if call not in (None, "discard"):
             end.files.blocked[call or ""] = trio.Event()
@@ -642,7 +615,7 @@ class TestCancellation:
             assert_nothing_left(end)
             assert end.files.whole == {}
 
-    async def test_a_group_that_stops_while_connections_wait(self, virtual_time: None) -> None:
+    async def test_a_group_that_stops_while_connections_wait(self) -> None:
         end = End(FOLLOWER)
         async with running(end), trio.open_nursery() as nursery:
             await feed(end, OFFER)
@@ -653,9 +626,7 @@ class TestCancellation:
             await settle()
             assert not nursery.child_tasks
 
-    async def test_a_group_that_stops_before_the_stream_has_its_task(
-        self, virtual_time: None
-    ) -> None:
+    async def test_a_group_that_stops_before_the_stream_has_its_task(self) -> None:
         end = End(FOLLOWER)
         async with running(end), trio.open_nursery() as nursery:
             begun = list[Any]()
@@ -671,9 +642,7 @@ class TestCancellation:
             assert not nursery.child_tasks
             assert_nothing_left(end)
 
-    async def test_a_group_that_stops_before_the_core_has_seen_the_snapshot(
-        self, virtual_time: None
-    ) -> None:
+    async def test_a_group_that_stops_before_the_core_has_seen_the_snapshot(self) -> None:
         end = End(FOLLOWER)
         end.holds_back = True
         async with running(end):
@@ -683,9 +652,7 @@ class TestCancellation:
             await end.stop()
             assert end.files.whole == {}
 
-    async def test_a_group_that_fails_ends_its_stream_although_nothing_is_cancelled(
-        self, virtual_time: None
-    ) -> None:
+    async def test_a_group_that_fails_ends_its_stream_although_nothing_is_cancelled(self) -> None:
         end = End(FOLLOWER)
         end.holds_back = True
         async with running(end):
@@ -695,7 +662,7 @@ class TestCancellation:
             await settle()
             assert_nothing_left(end)
 
-    async def test_an_installed_snapshot_survives_a_stop(self, virtual_time: None) -> None:
+    async def test_an_installed_snapshot_survives_a_stop(self) -> None:
         end = End(FOLLOWER)
         async with running(end):
             await feed(end, *PIECES)

@@ -69,6 +69,7 @@ async def test_a_snapshot_without_records_is_an_empty_state() -> None:
     assert machine.state == []
 
 
+@pytest.mark.real
 async def test_sn_13_a_large_state_is_restored_in_bounded_memory() -> None:
     class Counting(StateMachine):
         count = size = 0
@@ -218,6 +219,7 @@ async def test_an_error_in_restore_names_the_snapshot(error: BaseException) -> N
 
 
 class TestCancelled:
+    @pytest.mark.real
     @pytest.mark.parametrize("swallows", [False, True])
     async def test_cancellation_stops_the_restore_at_the_next_record(self, swallows: bool) -> None:
         with Gate() as gate:
@@ -260,6 +262,7 @@ class TestCancelled:
             assert machine.taken == 2
             assert machine.outcome == "_StoppedError"
 
+    @pytest.mark.real
     async def test_a_hung_restore_is_abandoned_after_a_timeout(self) -> None:
         with Gate() as gate:
 
@@ -286,6 +289,7 @@ class TestCancelled:
             assert not returned
             assert (limiter.borrowed_tokens, shelf.open_readers) == (0, 0)
 
+    @pytest.mark.real
     async def test_a_file_stays_open_during_a_hung_read(self) -> None:
         shelf, released = Shelf({AT: encoded(RECORDS, AT)}), trio.Event()
         reads = 0
@@ -317,6 +321,7 @@ class TestCancelled:
             await until(lambda: shelf.open_readers == 0)
         assert machine.state == ["old"]
 
+    @pytest.mark.real
     async def test_waiting_for_a_thread_is_cancellable(self) -> None:
         limiter, machine = trio.CapacityLimiter(1), Recorder()
         shelf = Shelf({AT: encoded([[1, "x"]], AT)})

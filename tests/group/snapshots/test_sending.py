@@ -92,7 +92,7 @@ def failing(
 
 
 class TestTogether:
-    async def test_a_snapshot_arrives_and_each_byte_is_sent_once(self, virtual_time: None) -> None:
+    async def test_a_snapshot_arrives_and_each_byte_is_sent_once(self) -> None:
         leader, follower = pair()
         async with running(leader, follower):
             leader.send()
@@ -105,9 +105,7 @@ class TestTogether:
             assert_nothing_left(follower)
 
     @pytest.mark.parametrize("number", range(COUNT + 1))
-    async def test_a_broken_connection_resends_only_the_lost_chunk(
-        self, virtual_time: None, number: int
-    ) -> None:
+    async def test_a_broken_connection_resends_only_the_lost_chunk(self, number: int) -> None:
         leader, follower = pair()
         leader.traffic.deliver = failing(leader.traffic.deliver, number)
         async with running(leader, follower):
@@ -119,7 +117,7 @@ class TestTogether:
             assert follower.files.calls.count("create") == 1
 
     @pytest.mark.parametrize("number", range(COUNT + 1))
-    async def test_a_silently_lost_chunk_is_resent(self, virtual_time: None, number: int) -> None:
+    async def test_a_silently_lost_chunk_is_resent(self, number: int) -> None:
         """The chunk was written to a connection that was already dead. The chunks sent after it are
         resent too.
         """
@@ -134,9 +132,7 @@ class TestTogether:
             assert leader.traffic.data_sent <= len(DATA) + 2 * PIECE
 
     @pytest.mark.parametrize("number", [0, 1])
-    async def test_a_lost_response_repeats_only_the_offer(
-        self, virtual_time: None, number: int
-    ) -> None:
+    async def test_a_lost_response_repeats_only_the_offer(self, number: int) -> None:
         leader, follower = pair()
         count = 0
 
@@ -154,9 +150,7 @@ class TestTogether:
             assert leader.traffic.data_sent == len(DATA)
 
     @pytest.mark.parametrize("number", range(25))
-    async def test_a_snapshot_arrives_over_a_faulty_network(
-        self, virtual_time: None, number: int
-    ) -> None:
+    async def test_a_snapshot_arrives_over_a_faulty_network(self, number: int) -> None:
         """Messages are lost, delayed, duplicated and reordered, and connections break."""
         chance = random.Random(number)
         leader, follower = pair()
@@ -195,7 +189,7 @@ class TestTogether:
                 sent = await leader.wait_sent(len(sent) + 1)
             assert follower.files.whole == {AT: DATA}
 
-    async def test_a_receiver_that_restarts_in_the_middle(self, virtual_time: None) -> None:
+    async def test_a_receiver_that_restarts_in_the_middle(self) -> None:
         leader, follower = pair()
         second = End(FOLLOWER, files=follower.files)
         second.on_reply = leader.sender.replied
@@ -213,7 +207,7 @@ class TestTogether:
             assert second.files.whole == {AT: DATA}
             assert leader.traffic.data_sent == len(DATA) + 4 * PIECE
 
-    async def test_two_leaders_of_different_terms(self, virtual_time: None) -> None:
+    async def test_two_leaders_of_different_terms(self) -> None:
         """The old leader does not know that it is deposed. The follower installs the new leader's
         snapshot, and does not mislead the old one.
         """
@@ -243,7 +237,7 @@ class TestTogether:
                 TERM + 1
             ]
 
-    async def test_a_rejected_file_is_reported_on_both_sides(self, virtual_time: None) -> None:
+    async def test_a_rejected_file_is_reported_on_both_sides(self) -> None:
         rotten = bytearray(DATA)
         rotten[2500] ^= 1
         leader, follower = pair(bytes(rotten))
@@ -257,7 +251,7 @@ class TestTogether:
             assert "corrupt at offset" in str(leader.log.failures[0].error)
             assert follower.files.whole == {}
 
-    async def test_a_full_disk_is_waited_for(self, virtual_time: None) -> None:
+    async def test_a_full_disk_is_waited_for(self) -> None:
         leader, follower = pair()
         follower.files.errors["append"] = StorageError("full", "x", "no space")
         async with running(leader, follower):
@@ -267,7 +261,7 @@ class TestTogether:
             follower.files.errors.clear()
             assert await leader.wait_sent() == [SnapshotSent(FOLLOWER, AT, True)]
 
-    async def test_more_streams_than_slots(self, virtual_time: None) -> None:
+    async def test_more_streams_than_slots(self) -> None:
         leader, follower = pair()
         other = End(Member(3))
         other.traffic.streams_max = 0
@@ -289,7 +283,7 @@ class TestTogether:
 
 
 class TestPatience:
-    async def test_a_transfer_to_an_unresponsive_member_times_out(self, virtual_time: None) -> None:
+    async def test_a_transfer_to_an_unresponsive_member_times_out(self) -> None:
         end = leader_alone()
         async with running(end):
             start = trio.current_time()
@@ -302,9 +296,7 @@ class TestPatience:
             assert (failure.what, failure.error.kind) == ("sending to node 2", "silent")
             assert_nothing_left(end)
 
-    async def test_a_transfer_to_an_unreachable_peer_fails_with_the_cause(
-        self, virtual_time: None
-    ) -> None:
+    async def test_a_transfer_to_an_unreachable_peer_fails_with_the_cause(self) -> None:
         end = leader_alone()
         away = TransportError("away", 2, "nobody answers")
 
@@ -321,7 +313,7 @@ class TestPatience:
 
     @pytest.mark.parametrize("liveness", [{}, {2: 0}])
     async def test_a_transfer_to_a_node_that_is_not_live_is_not_retried(
-        self, virtual_time: None, liveness: dict[int, int]
+        self, liveness: dict[int, int]
     ) -> None:
         leader, follower = pair()
         leader.traffic.deliver = failing(leader.traffic.deliver, 3)
@@ -339,9 +331,7 @@ class TestPatience:
             assert (await leader.wait_sent(2))[1].arrived
             assert leader.traffic.data_sent == len(DATA) + PIECE
 
-    async def test_a_busy_member_is_retried_longer_without_holding_a_slot_or_file(
-        self, virtual_time: None
-    ) -> None:
+    async def test_a_busy_member_is_retried_longer_without_holding_a_slot_or_file(self) -> None:
         end = leader_alone()
         end.traffic.deliver = answering(end, SnapshotAnswer.BUSY)
         async with running(end):
@@ -353,9 +343,7 @@ class TestPatience:
             assert end.traffic.busy == [2] * 64
             assert "no capacity" in str(end.log.failures[0].error)
 
-    async def test_a_transfer_succeeds_once_the_member_is_no_longer_busy(
-        self, virtual_time: None
-    ) -> None:
+    async def test_a_transfer_succeeds_once_the_member_is_no_longer_busy(self) -> None:
         end = leader_alone()
         end.traffic.deliver = answering(
             end, *[SnapshotAnswer.BUSY] * 40, SnapshotAnswer.CONTINUE, SnapshotAnswer.ARRIVED
@@ -364,7 +352,7 @@ class TestPatience:
             end.send()
             assert await end.wait_sent() == [SnapshotSent(FOLLOWER, AT, True)]
 
-    async def test_progress_resets_the_retry_limit(self, virtual_time: None) -> None:
+    async def test_progress_resets_the_retry_limit(self) -> None:
         """Each working connection delivers one chunk, with seven failures in between. The total
         exceeds the limit of eight.
         """
@@ -384,7 +372,7 @@ class TestPatience:
             assert await leader.wait_sent() == [SnapshotSent(FOLLOWER, AT, True)]
             assert count > 40
 
-    async def test_a_transfer_without_progress_is_abandoned(self, virtual_time: None) -> None:
+    async def test_a_transfer_without_progress_is_abandoned(self) -> None:
         """The follower keeps requesting offset 0."""
         end = leader_alone()
         end.traffic.deliver = answering(end, SnapshotAnswer.CONTINUE)
@@ -393,7 +381,7 @@ class TestPatience:
             assert await end.wait_sent() == [SnapshotSent(FOLLOWER, AT, False)]
             assert end.traffic.data_sent <= 64 * len(DATA)
 
-    async def test_a_slow_sync_does_not_abort_the_transfer(self, virtual_time: None) -> None:
+    async def test_a_slow_sync_does_not_abort_the_transfer(self) -> None:
         leader, follower = pair()
         follower.files.blocked["commit"] = trio.Event()
         async with running(leader, follower):
@@ -404,7 +392,7 @@ class TestPatience:
             assert await leader.wait_sent() == [SnapshotSent(FOLLOWER, AT, True)]
             assert leader.traffic.data_sent == len(DATA)
 
-    async def test_repeated_rejections_back_off_exponentially(self, virtual_time: None) -> None:
+    async def test_repeated_rejections_back_off_exponentially(self) -> None:
         """Without a backoff, the core would request the same transfer again at once."""
         end = leader_alone()
         end.traffic.deliver = answering(end, SnapshotAnswer.REFUSED)
@@ -427,7 +415,7 @@ class TestPatience:
 
 
 class TestAnswers:
-    async def test_the_sender_rewinds_to_the_requested_offset(self, virtual_time: None) -> None:
+    async def test_the_sender_rewinds_to_the_requested_offset(self) -> None:
         end = leader_alone()
 
         async def deliver(piece: SnapshotPiece) -> None:
@@ -464,9 +452,7 @@ class TestAnswers:
             {"offset": len(DATA) + 1},
         ],
     )
-    async def test_a_mismatched_response_is_dropped(
-        self, virtual_time: None, changes: dict[str, object]
-    ) -> None:
+    async def test_a_mismatched_response_is_dropped(self, changes: dict[str, object]) -> None:
         end = leader_alone()
         async with running(end):
             end.send()
@@ -477,14 +463,14 @@ class TestAnswers:
             end.sender.replied(answer(SnapshotAnswer.ARRIVED))
             await end.wait_sent()
 
-    async def test_a_response_without_a_transfer_is_ignored(self, virtual_time: None) -> None:
+    async def test_a_response_without_a_transfer_is_ignored(self) -> None:
         end = leader_alone()
         async with running(end):
             end.sender.replied(answer(SnapshotAnswer.ARRIVED))
             await trio.testing.wait_all_tasks_blocked()
             assert end.sent == []
 
-    async def test_an_early_arrived_response_ends_the_stream(self, virtual_time: None) -> None:
+    async def test_an_early_arrived_response_ends_the_stream(self) -> None:
         end = leader_alone()
 
         async def deliver(piece: SnapshotPiece) -> None:
@@ -507,7 +493,7 @@ class TestEnd:
     @pytest.mark.parametrize("why", ["follower", "term", "member"])
     @pytest.mark.parametrize("number", [0, 3])
     async def test_a_role_term_or_membership_change_ends_the_stream(
-        self, virtual_time: None, why: str, number: int
+        self, why: str, number: int
     ) -> None:
         leader, follower = pair()
         whole = leader.traffic.deliver
@@ -530,7 +516,7 @@ class TestEnd:
             assert leader.log.events == []
             assert_nothing_left(leader)
 
-    async def test_a_deposed_leader_cancels_its_backoff(self, virtual_time: None) -> None:
+    async def test_a_deposed_leader_cancels_its_backoff(self) -> None:
         """It may be re-elected soon, and the core starts no new stream until this one ends."""
         end = leader_alone()
         end.traffic.deliver = answering(end, SnapshotAnswer.REFUSED)
@@ -545,7 +531,7 @@ class TestEnd:
             assert len(await end.wait_sent(5)) == 5
             assert trio.current_time() - start < 2 * REPLY_TIMEOUT  # and not 80 s
 
-    async def test_compaction_past_the_snapshot_ends_the_stream(self, virtual_time: None) -> None:
+    async def test_compaction_past_the_snapshot_ends_the_stream(self) -> None:
         leader, follower = pair()
         whole = leader.traffic.deliver
 
@@ -565,9 +551,7 @@ class TestEnd:
             assert failure.error.kind == "overtaken"
 
     @pytest.mark.parametrize("phase", ["place", "open", "read", "reply", "send", "wait", "pause"])
-    async def test_a_stop_in_any_phase_reports_failure_and_leaks_nothing(
-        self, virtual_time: None, phase: str
-    ) -> None:
+    async def test_a_stop_in_any_phase_reports_failure_and_leaks_nothing(self, phase: str) -> None:
         end = leader_alone()
         if phase in ("open", "read"):
             end.files.blocked[phase] = trio.Event()
@@ -599,7 +583,7 @@ async def _hold(end: End) -> None:
 
 
 class TestFiles:
-    async def test_a_newer_snapshot_is_sent_instead(self, virtual_time: None) -> None:
+    async def test_a_newer_snapshot_is_sent_instead(self) -> None:
         leader, follower = pair()
         leader.files.whole = {NEWER: make_file(NEWER)}
         leader.core.snapshot = NEWER
@@ -607,7 +591,7 @@ class TestFiles:
             leader.send(AT)
             assert await leader.wait_sent() == [SnapshotSent(FOLLOWER, NEWER, True)]
 
-    async def test_a_snapshot_replaced_while_opening_is_skipped(self, virtual_time: None) -> None:
+    async def test_a_snapshot_replaced_while_opening_is_skipped(self) -> None:
         leader, follower = pair()
         leader.files.blocked["open"] = trio.Event()
         async with running(leader, follower):
@@ -618,9 +602,7 @@ class TestFiles:
             leader.files.blocked["open"].set()
             assert await leader.wait_sent() == [SnapshotSent(FOLLOWER, NEWER, True)]
 
-    async def test_a_snapshot_pruned_in_flight_completes_despite_reconnects(
-        self, virtual_time: None
-    ) -> None:
+    async def test_a_snapshot_pruned_in_flight_completes_despite_reconnects(self) -> None:
         leader, follower = pair()
         whole = failing(leader.traffic.deliver, 3, 5)
 
@@ -647,7 +629,7 @@ class TestFiles:
         ],
     )
     async def test_a_missing_or_corrupt_snapshot_is_reported_and_backs_off(
-        self, virtual_time: None, data: bytes | None, kind: str
+        self, data: bytes | None, kind: str
     ) -> None:
         end = leader_alone()
         end.files.whole = {} if data is None else {AT: data}
@@ -663,7 +645,7 @@ class TestFiles:
             assert_nothing_left(end)
 
     @pytest.mark.parametrize("error", [StorageError("io", "x.snap", "broken"), RuntimeError("bug")])
-    async def test_a_read_error_is_reported(self, virtual_time: None, error: Exception) -> None:
+    async def test_a_read_error_is_reported(self, error: Exception) -> None:
         end = leader_alone()
         end.files.errors["read"] = error
         async with running(end):
@@ -671,7 +653,7 @@ class TestFiles:
             assert await end.wait_sent() == [SnapshotSent(FOLLOWER, AT, False)]
             assert [failure.error for failure in end.log.failures] == [error]
 
-    async def test_a_file_truncated_in_flight_is_corrupt(self, virtual_time: None) -> None:
+    async def test_a_file_truncated_in_flight_is_corrupt(self) -> None:
         leader, follower = pair()
         whole = leader.traffic.deliver
 

@@ -115,6 +115,7 @@ class TestWhen:
             await trio.testing.wait_all_tasks_blocked(0.01)
             assert len(group.taken) == 1, "counted from the last snapshot"
 
+    @pytest.mark.real
     async def test_entries_applied_during_a_snapshot_count_toward_the_next(self) -> None:
         with Gate() as gate:
 
@@ -154,6 +155,7 @@ class TestWhen:
 
 
 class TestFrozen:
+    @pytest.mark.real
     @pytest.mark.parametrize("blocking", [False, True])
     async def test_the_view_is_frozen_while_the_group_continues(self, blocking: bool) -> None:
         with Gate() as gate:
@@ -183,6 +185,7 @@ class TestFrozen:
                 "the next one follows at once, because it is due"
             )
 
+    @pytest.mark.real
     async def test_sn_13_memory_does_not_grow_with_the_state(self) -> None:
         generator = random.Random(5)
         machine = Viewed(lambda _: (generator.randbytes(64 << 10) for _ in range(512)))
@@ -277,7 +280,6 @@ class TestTrouble:
     @pytest.mark.parametrize("blocking", [False, True], ids=["inline", "blocking"])
     async def test_sn_12_failing_snapshot_code_is_reported_and_retried(
         self,
-        patient_clock: trio.testing.MockClock,
         trouble: str,
         blocking: bool,
         monkeypatch: pytest.MonkeyPatch,
@@ -305,9 +307,7 @@ class TestTrouble:
             assert group.taker.failure is None
         assert group.taken == [EntryId(1, 10)]
 
-    async def test_the_backoff_doubles_up_to_64_times_and_resets_on_success(
-        self, patient_clock: trio.testing.MockClock
-    ) -> None:
+    async def test_the_backoff_doubles_up_to_64_times_and_resets_on_success(self) -> None:
         machine = Viewed(at_once(RuntimeError("no")))
         group = FakeGroup(machine)
         async with running(group):
@@ -349,9 +349,7 @@ class TestTrouble:
                 await group.taker.take()
 
     @pytest.mark.parametrize("operation", ["create", "append", "commit"])
-    async def test_a_full_disk_loses_nothing(
-        self, patient_clock: trio.testing.MockClock, operation: str
-    ) -> None:
+    async def test_a_full_disk_loses_nothing(self, operation: str) -> None:
         is_full = True
 
         def trouble(name: str) -> None:
@@ -433,6 +431,7 @@ class TestTrouble:
 
 
 class TestHanging:
+    @pytest.mark.real
     async def test_sn_12_hung_snapshot_code_blocks_only_its_own_snapshot(
         self, patient_clock: trio.testing.MockClock
     ) -> None:
@@ -462,6 +461,7 @@ class TestHanging:
                 assert hanging.taken[0] == EntryId(1, 5)
             assert host.snapshot_threads.borrowed_tokens == 0
 
+    @pytest.mark.real
     async def test_a_stop_abandons_a_hung_snapshot_without_committing_it(self) -> None:
         ended = False
         with Gate() as gate:
@@ -494,6 +494,7 @@ class TestHanging:
             await trio.testing.wait_all_tasks_blocked(0.01)
             assert (group.taken, group.shelf.files) == ([], {})
 
+    @pytest.mark.real
     async def test_a_failing_group_abandons_a_hung_snapshot(self) -> None:
         with Gate() as gate:
 
@@ -514,6 +515,7 @@ class TestHanging:
                     group.add(1, "bug")
             assert isinstance(group.failure, trioraft.StateMachineError)
 
+    @pytest.mark.real
     @pytest.mark.parametrize("operation", ["create", "append", "commit"])
     async def test_a_stop_at_any_operation_of_the_disk_leaves_nothing_behind(
         self, operation: str
@@ -558,6 +560,7 @@ class TestTake:
             assert await group.taker.take() == EntryId(1, 4)
         assert sorted(group.shelf.files) == [EntryId(1, 3), EntryId(1, 4)]
 
+    @pytest.mark.real
     async def test_a_caller_gets_a_new_snapshot_if_the_running_one_is_too_old(self) -> None:
         with Gate() as gate:
 
@@ -609,6 +612,7 @@ class TestTake:
                 machine.through = lambda records: records
                 assert await group.taker.take() == EntryId(1, 5)
 
+    @pytest.mark.real
     async def test_an_earlier_snapshots_failure_does_not_reach_a_later_caller(self) -> None:
         with Gate() as gate:
 
@@ -636,6 +640,7 @@ class TestTake:
             assert found == [EntryId(1, 6)]
             assert len(group.failures) == 1
 
+    @pytest.mark.real
     async def test_a_cancelled_caller_does_not_abort_the_snapshot(self) -> None:
         with Gate() as gate:
 
@@ -652,6 +657,7 @@ class TestTake:
                 gate.open()
                 await group.until(lambda: group.taken)
 
+    @pytest.mark.real
     async def test_a_stop_fails_waiting_and_later_callers(self) -> None:
         with Gate() as gate:
 
@@ -722,6 +728,7 @@ class TestInstalled:
             await trio.testing.wait_all_tasks_blocked(0.01)
             assert group.taken == []
 
+    @pytest.mark.real
     async def test_records_are_not_pulled_any_more(self) -> None:
         with Gate() as gate:
             pulled = 0
@@ -750,6 +757,7 @@ class TestInstalled:
                 0,
             )
 
+    @pytest.mark.real
     async def test_a_waiting_caller_gets_the_installed_snapshot(self) -> None:
         with Gate() as gate:
 

@@ -52,7 +52,7 @@ async def restart(cluster: Cluster, nodes: Collection[int]) -> None:
     await cluster.start(*nodes)
 
 
-async def test_unreachable_members(virtual_time: None) -> None:
+async def test_unreachable_members() -> None:
     async with placing(5) as cluster:
         await create(cluster, "other")
         group = await create(cluster)
@@ -67,7 +67,7 @@ async def test_unreachable_members(virtual_time: None) -> None:
         await all_well(cluster)
 
 
-async def test_live_members_that_lack_the_replica(virtual_time: None) -> None:
+async def test_live_members_that_lack_the_replica() -> None:
     async with placing(4) as cluster:
         group = await create(cluster)
         await cluster.nodes[1].up.remove_group(group.id, force=True)
@@ -88,7 +88,7 @@ async def test_live_members_that_lack_the_replica(virtual_time: None) -> None:
 
 @pytest.mark.parametrize("is_announced", [True, False], ids=["new nodes", "older nodes"])
 async def test_a_group_that_no_node_has_opened(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch, is_announced: bool
+    monkeypatch: pytest.MonkeyPatch, is_announced: bool
 ) -> None:
     monkeypatch.setattr(_census, "CENSUS_LEVEL", 2 if is_announced else 99)
     without = set[int]()
@@ -104,7 +104,7 @@ async def test_a_group_that_no_node_has_opened(
 
 
 async def test_a_failed_replica_reaches_a_node_without_placement(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def placement(node_id: int) -> PlacementConfig | None:
         return None if node_id == 4 else settings()(node_id)
@@ -126,9 +126,7 @@ async def test_a_failed_replica_reaches_a_node_without_placement(
             assert problems(node, "no-majority")[0]["severity"] == "failure"
 
 
-async def test_more_faults_than_a_message_holds(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_more_faults_than_a_message_holds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_census, "FAULTS_MAX", 1)
     async with placing(3, without_jobs=[2, 3]) as cluster:
         groups = [await create(cluster, name, 1) for name in "ab"]
@@ -144,9 +142,7 @@ async def test_more_faults_than_a_message_holds(
 
 
 @pytest.mark.parametrize("replicas", [pytest.param(1, marks=pytest.mark.slow), 3])
-async def test_no_alarm_during_creations_elections_moves_and_deletions(
-    virtual_time: None, replicas: int
-) -> None:
+async def test_no_alarm_during_creations_elections_moves_and_deletions(replicas: int) -> None:
     async def watch() -> None:
         while True:
             for node in cluster.running():
@@ -169,7 +165,7 @@ async def test_no_alarm_during_creations_elections_moves_and_deletions(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_node_without_the_directory_is_not_well(virtual_time: None) -> None:
+async def test_a_node_without_the_directory_is_not_well() -> None:
     def placement(node_id: int) -> PlacementConfig | None:
         return attrs.evolve(settings()(node_id), directory=[1]) if node_id == 2 else None
 
@@ -179,7 +175,7 @@ async def test_a_node_without_the_directory_is_not_well(virtual_time: None) -> N
 
 
 async def test_a_large_directory_is_not_scanned_after_every_change(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(_census, "_SCAN_PAUSE_EACH", 1000)
     async with placing(3) as cluster:

@@ -17,6 +17,8 @@ from trioraft import TlsConfig
 from trioraft.manager import node_report
 from trioraft.web._site import Site
 
+pytestmark = pytest.mark.real
+
 PEM = serialization.Encoding.PEM
 YEAR = 365 * 24
 LONG, OVERDUE = (-1, 10 * YEAR), (-YEAR, 48)

@@ -50,12 +50,12 @@ def metrics_of(manager: trioraft.MultiRaftManager) -> dict[tuple[str, ...], floa
     return {(s.name, *s.labels.values()): s.value for each in families for s in each.samples}
 
 
-async def test_a_corrupt_replica_is_shown_on_a_node_without_the_group(virtual_time: None) -> None:
+async def test_a_corrupt_replica_is_shown_on_a_node_without_the_group() -> None:
     async with running_cluster(nodes=4, members=[1, 2, 3], lazy=True) as cluster:
         for command in ("the first", "the last"):
             await (await cluster.leader(among={1, 2, 3})).group().propose(command)
         await trio.sleep(2)
-        await cluster.stop(3)
+        await cluster.stop(3, crash=True)
         damage(cluster.nodes[3], b"the last")
         await cluster.start(3)
         await eventually(lambda: not problems(cluster.nodes[4], "node"))
@@ -67,7 +67,7 @@ async def test_a_corrupt_replica_is_shown_on_a_node_without_the_group(virtual_ti
 
 @pytest.mark.parametrize("is_announced", [True, False], ids=["new nodes", "older nodes"])
 async def test_a_failed_replica_of_a_named_group(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch, is_announced: bool
+    monkeypatch: pytest.MonkeyPatch, is_announced: bool
 ) -> None:
     monkeypatch.setattr(_peer_problems, "PEER_PROBLEMS_LEVEL", 5 if is_announced else 99)
     without = set[int]()
@@ -86,7 +86,7 @@ async def test_a_failed_replica_of_a_named_group(
         await all_well(cluster)
 
 
-async def test_a_group_that_is_smaller_than_requested(virtual_time: None) -> None:
+async def test_a_group_that_is_smaller_than_requested() -> None:
     def placement(node_id: int) -> trioraft.PlacementConfig | None:
         return None if node_id == 4 else settings()(node_id)
 
@@ -106,9 +106,7 @@ async def test_a_group_that_is_smaller_than_requested(virtual_time: None) -> Non
         await all_well(cluster)
 
 
-async def test_a_lagging_replica_is_found_although_nobody_polls_its_leader(
-    virtual_time: None,
-) -> None:
+async def test_a_lagging_replica_is_found_although_nobody_polls_its_leader() -> None:
     async with running_cluster(nodes=4, members=[1, 2, 3]) as cluster:
         leader = await cluster.leader(among={1, 2, 3})
         await trio.sleep(2)
@@ -122,7 +120,7 @@ async def test_a_lagging_replica_is_found_although_nobody_polls_its_leader(
         await all_well(cluster)
 
 
-async def test_a_follower_whose_state_machine_hangs(virtual_time: None) -> None:
+async def test_a_follower_whose_state_machine_hangs() -> None:
     gate = Gate()
 
     class Hanging(Journal):
@@ -144,9 +142,7 @@ async def test_a_follower_whose_state_machine_hangs(virtual_time: None) -> None:
         await all_well(cluster)
 
 
-async def test_a_clean_restart_under_load_raises_nothing_but_its_absence(
-    virtual_time: None,
-) -> None:
+async def test_a_clean_restart_under_load_raises_nothing_but_its_absence() -> None:
     async def watch() -> None:
         while True:
             for node in cluster.running():
@@ -159,7 +155,7 @@ async def test_a_clean_restart_under_load_raises_nothing_but_its_absence(
         group = await create(cluster)
         nursery.start_soon(watch)
         for node_id in group.nodes:
-            await cluster.stop(node_id)
+            await cluster.stop(node_id, crash=True)
             jobs = cluster.nodes[node_id % 3 + 1].group(group.id).machine
             assert isinstance(jobs, Jobs)
             for _ in range(5):
@@ -170,7 +166,7 @@ async def test_a_clean_restart_under_load_raises_nothing_but_its_absence(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_short_election_is_not_shared_but_a_long_one_is(virtual_time: None) -> None:
+async def test_a_short_election_is_not_shared_but_a_long_one_is() -> None:
     async with running_cluster(nodes=4, members=[1, 2, 3]) as cluster:
         await all_well(cluster)
         await cluster.crash(2, 3)
@@ -180,7 +176,7 @@ async def test_a_short_election_is_not_shared_but_a_long_one_is(virtual_time: No
         await shown(cluster.nodes[4], "peer-groups-stuck", 4)
 
 
-async def test_peers_with_one_kind_of_problem_are_merged_and_alert_once(virtual_time: None) -> None:
+async def test_peers_with_one_kind_of_problem_are_merged_and_alert_once() -> None:
     async with running_cluster() as cluster:
         first = cluster.nodes[1]
         await all_well(cluster)
@@ -199,7 +195,7 @@ async def test_peers_with_one_kind_of_problem_are_merged_and_alert_once(virtual_
         await eventually(lambda: not problems(first), 1.5)
 
 
-async def test_a_problem_ends_with_its_process_or_expires(virtual_time: None) -> None:
+async def test_a_problem_ends_with_its_process_or_expires() -> None:
     async with running_cluster() as cluster:
         first = cluster.nodes[1]
         await all_well(cluster)
@@ -217,7 +213,7 @@ async def test_a_problem_ends_with_its_process_or_expires(virtual_time: None) ->
         await eventually(lambda: not problems(first), 1.5)
 
 
-async def test_warnings_are_counted_although_nobody_polls_their_node(virtual_time: None) -> None:
+async def test_warnings_are_counted_although_nobody_polls_their_node() -> None:
     class Odd(Journal):
         def _trioraft_warnings(self) -> list[str]:
             return ["odd"] * (len(self.commands) % 2)
@@ -234,7 +230,7 @@ async def test_warnings_are_counted_although_nobody_polls_their_node(virtual_tim
         await eventually(lambda: titles() == ["Group 1 needs attention on node 1"], 5)
 
 
-async def test_a_healthy_cluster_sends_nothing(virtual_time: None) -> None:
+async def test_a_healthy_cluster_sends_nothing() -> None:
     async with running_cluster() as cluster:
         await all_well(cluster)
         await trio.sleep(10)
@@ -263,7 +259,7 @@ def test_the_receiver_skips_an_invalid_message(found: list[tuple[str, str, str]]
 # --- counts ---------------------------------------------------------------------------------------
 
 
-async def test_counts_include_closed_groups_and_those_elsewhere(virtual_time: None) -> None:
+async def test_counts_include_closed_groups_and_those_elsewhere() -> None:
     def counts(cluster: Cluster, node_id: int) -> list[int]:
         groups = node_report(cluster.nodes[node_id].up)["groups"]
         return [groups[key] for key in ("known", "stored", "open")]

@@ -54,9 +54,7 @@ async def is_well(node: SimNode) -> None:
     await eventually(lambda: report_of(node)["is_well"])
 
 
-async def test_unreachable_nodes_and_a_lost_majority_are_reported(
-    virtual_time: None,
-) -> None:
+async def test_unreachable_nodes_and_a_lost_majority_are_reported() -> None:
     async with running_cluster(groups=3) as cluster:
         first = cluster.nodes[1]
         await is_well(first)
@@ -79,7 +77,7 @@ async def test_unreachable_nodes_and_a_lost_majority_are_reported(
         await eventually(lambda: not group_rows(first.up, troubled=True))
 
 
-async def test_a_full_disk(virtual_time: None) -> None:
+async def test_a_full_disk() -> None:
     async with running_cluster() as cluster:
         leader = await cluster.leader()
         leader.disk.capacity = 0
@@ -90,9 +88,7 @@ async def test_a_full_disk(virtual_time: None) -> None:
         await is_well(leader)
 
 
-async def test_a_stalled_disk_is_also_reported_by_peers(
-    virtual_time: None,
-) -> None:
+async def test_a_stalled_disk_is_also_reported_by_peers() -> None:
     async with running_cluster() as cluster:
         leader = await cluster.leader()
         (other, *_) = set(cluster.node_ids) - {leader.node_id}
@@ -113,7 +109,7 @@ async def test_a_stalled_disk_is_also_reported_by_peers(
         await is_well(leader)
 
 
-async def test_a_failed_disk(virtual_time: None) -> None:
+async def test_a_failed_disk() -> None:
     async with running_cluster() as cluster:
         leader = await cluster.leader()
         leader.disk.failing_syncs = 1
@@ -135,6 +131,7 @@ class Hanging(Journal):
         return super().apply(command, context)
 
 
+@pytest.mark.real
 async def test_a_hung_state_machine_is_reported() -> None:
     async with running_cluster(machine=Hanging) as cluster:
         with trio.fail_after(30):
@@ -149,7 +146,7 @@ async def test_a_hung_state_machine_is_reported() -> None:
             await is_well(leader)
 
 
-async def test_a_lagging_member_is_reported(virtual_time: None) -> None:
+async def test_a_lagging_member_is_reported() -> None:
     async with running_cluster() as cluster:
         leader = await cluster.leader()
         (other, *_) = set(cluster.node_ids) - {leader.node_id}
@@ -166,9 +163,7 @@ async def test_a_lagging_member_is_reported(virtual_time: None) -> None:
         await is_named(leader, "Group 1 is degraded", text)
 
 
-async def test_a_stalled_membership_change_is_reported(
-    virtual_time: None,
-) -> None:
+async def test_a_stalled_membership_change_is_reported() -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         leader = await cluster.leader()
         await leader.group().propose("x")
@@ -184,9 +179,7 @@ async def test_a_stalled_membership_change_is_reported(
         await is_well(leader)
 
 
-async def test_non_member_replicas_explain_their_state(
-    virtual_time: None,
-) -> None:
+async def test_non_member_replicas_explain_their_state() -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         await cluster.leader()
         await cluster.join(4)
@@ -198,9 +191,7 @@ async def test_non_member_replicas_explain_their_state(
         assert "use another node" in str(removed.explain())
 
 
-async def test_a_group_bootstrapped_twice_is_reported(
-    virtual_time: None,
-) -> None:
+async def test_a_group_bootstrapped_twice_is_reported() -> None:
     async with running_cluster(groups=0) as cluster:
         first, second, third = (cluster.nodes[node_id] for node_id in (1, 2, 3))
         await first.up.add_group(7, Journal(), members={1})
@@ -214,7 +205,7 @@ class Unsaved(Journal):
         raise ValueError("no snapshot today")
 
 
-async def test_a_snapshot_that_fails(virtual_time: None) -> None:
+async def test_a_snapshot_that_fails() -> None:
     config = trioraft.GroupConfig(snapshot_entries=5)
     async with running_cluster(machine=Unsaved, group_config=config) as cluster:
         leader = await cluster.leader()
@@ -225,7 +216,7 @@ async def test_a_snapshot_that_fails(virtual_time: None) -> None:
         )
 
 
-async def test_a_slow_state_machine_is_reported(virtual_time: None) -> None:
+async def test_a_slow_state_machine_is_reported() -> None:
     async with running_cluster() as cluster:
         leader = await cluster.leader()
         applier = driver_of(leader.group()).applier
@@ -236,13 +227,13 @@ async def test_a_slow_state_machine_is_reported(virtual_time: None) -> None:
         assert "commands behind, about" in str(leader.group().explain())
 
 
-async def test_a_group_that_cannot_be_opened(virtual_time: None) -> None:
+async def test_a_group_that_cannot_be_opened() -> None:
     def fail() -> Journal:
         raise OSError("the database is locked")
 
     async with running_cluster(lazy=True) as cluster:
         await (await cluster.leader()).group().propose("x")
-        await cluster.stop(3)
+        await cluster.stop(3, crash=True)
         make, cluster.machine = cluster.machine, fail
         await cluster.start(3)
         await is_named(cluster.nodes[3], "Group 1 is unavailable", "database is locked")
@@ -251,9 +242,7 @@ async def test_a_group_that_cannot_be_opened(virtual_time: None) -> None:
         cluster.machine = make
 
 
-async def test_leaders_are_counted_without_scanning_groups(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_leaders_are_counted_without_scanning_groups(monkeypatch: pytest.MonkeyPatch) -> None:
     async with running_cluster(groups=9) as cluster:
         first = cluster.nodes[1]
         await is_well(first)
@@ -273,7 +262,7 @@ async def test_leaders_are_counted_without_scanning_groups(
         assert sum(node["leads"] for node in report_of(first)["nodes"]) == 8
 
 
-async def test_write_latency_is_sampled(virtual_time: None) -> None:
+async def test_write_latency_is_sampled() -> None:
     async with running_cluster(sync_seconds=0.02) as cluster:
         leader = await cluster.leader()
 
@@ -294,9 +283,7 @@ async def test_write_latency_is_sampled(virtual_time: None) -> None:
         assert report_of(leader)["latency"] == {"samples": 0}  # or an alert would keep firing
 
 
-async def test_thousands_of_suspect_groups_are_polled_in_time(
-    virtual_time: None,
-) -> None:
+async def test_thousands_of_suspect_groups_are_polled_in_time() -> None:
     troubles: dict[int, Trouble | None] = dict.fromkeys(range(10_000), Trouble.NO_LEADER)
     hosting = SimpleNamespace(
         corrupt=list, find_trouble=troubles.get, inquiries=StoppedMemberProbe({}, cast(Any, None))
@@ -314,9 +301,7 @@ async def test_thousands_of_suspect_groups_are_polled_in_time(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_burst_of_events_is_summarized(
-    virtual_time: None,
-) -> None:
+async def test_a_burst_of_events_is_summarized() -> None:
     event_history = EventHistory()
     for group_id in range(1000):
         event_history.put(RoleChanged(group_id, trioraft.Role.FOLLOWER, 1, 2))
@@ -331,15 +316,13 @@ async def test_a_burst_of_events_is_summarized(
     assert event_history.after(12) == []
 
 
-async def test_snapshot_transfer_progress_is_reported(
-    virtual_time: None,
-) -> None:
+async def test_snapshot_transfer_progress_is_reported() -> None:
     config = trioraft.MultiRaftConfig(snapshot_bandwidth=50_000, snapshot_piece_bytes=1024)
     group_config = trioraft.GroupConfig(snapshot_entries=20, keep_entries=0)
     async with running_cluster(config=config, group_config=group_config) as cluster:
         leader = await cluster.leader()
         (other, *_) = set(cluster.node_ids) - {leader.node_id}
-        await cluster.stop(other)
+        await cluster.stop(other, crash=True)
         for number in range(60):
             await leader.group().propose(cluster.rng.randbytes(2000) + bytes([number]))
         await cluster.start(other)
@@ -359,7 +342,7 @@ async def test_snapshot_transfer_progress_is_reported(
 
 
 async def test_the_health_monitor_sleeps_on_a_healthy_idle_node(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with running_cluster() as cluster:
         await eventually(lambda: not cluster.nodes[1].up._parts.monitor._suspects)

@@ -65,13 +65,13 @@ async def is_ever_ready(node: SimNode, seconds: float = STALL_TIMEOUTS + 2) -> b
 @pytest.mark.parametrize("lazy", [*slow(False), True])
 @pytest.mark.parametrize("missed", [False, True])
 async def test_a_bad_release_is_never_ready_and_a_good_one_has_applied_all(
-    virtual_time: None, lazy: bool, missed: bool
+    lazy: bool, missed: bool
 ) -> None:
     async with running_cluster(lazy=lazy) as cluster:
         node = cluster.nodes[3]
         await propose(cluster, "first", *["old"] * (not missed))
         await cluster.settle()
-        await cluster.quit(3)
+        await cluster.quit(3, crash=True)
         await propose(cluster, *["more"] * 50, *["old"] * missed)
         cluster.machine = CannotApply
         await cluster.start(3)
@@ -80,7 +80,7 @@ async def test_a_bad_release_is_never_ready_and_a_good_one_has_applied_all(
         problems = {each["kind"]: each["text"] for each in node_report(node.up)["problems"]}
         assert "a secret" in problems["groups-stuck"]
         assert "trioraft mark-ready" in problems["not-ready"]
-        await cluster.quit(3)
+        await cluster.quit(3, crash=True)
         cluster.machine = Journal
         await cluster.start(3)
         assert await is_ever_ready(node, 3)
@@ -88,22 +88,20 @@ async def test_a_bad_release_is_never_ready_and_a_good_one_has_applied_all(
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-async def test_a_snapshot_that_the_code_cannot_restore_and_the_overrides(
-    virtual_time: None, nodes: int
-) -> None:
+async def test_a_snapshot_that_the_code_cannot_restore_and_the_overrides(nodes: int) -> None:
     async with running_cluster(nodes=nodes) as cluster:
         node = cluster.nodes[1]
         await propose(cluster, "old")
         await cluster.settle()
         await node.group().snapshot()
-        await cluster.quit(1)
+        await cluster.quit(1, crash=True)
         cluster.machine = CannotRestore
         await cluster.start(1)
         assert not await is_ever_ready(node)
         await node.up.mark_ready()
         assert why_not_ready(node.up) is None
         assert [each["kind"] for each in node_report(node.up)["problems"]] == ["groups-stuck"]
-        await cluster.quit(1)
+        await cluster.quit(1, crash=True)
         cluster.config = trioraft.MultiRaftConfig(ready_after_replay=False)
         await cluster.start(1)
         await eventually(lambda: node.group().failure is not None)
@@ -115,10 +113,10 @@ async def test_the_override_in_the_configuration_is_a_boolean() -> None:
         trioraft.MultiRaftConfig(ready_after_replay="false")  # type: ignore[arg-type]
 
 
-async def test_a_factory_that_raises(virtual_time: None) -> None:
+async def test_a_factory_that_raises() -> None:
     async with running_cluster(lazy=True) as cluster:
         await propose(cluster, "old")
-        await cluster.quit(3)
+        await cluster.quit(3, crash=True)
         cluster.machine = CannotStart
         await cluster.start(3)
         assert not await is_ever_ready(cluster.nodes[3])
@@ -126,13 +124,11 @@ async def test_a_factory_that_raises(virtual_time: None) -> None:
         assert await is_ever_ready(cluster.nodes[3], 3)
 
 
-async def test_an_error_of_add_group_that_the_program_catches(
-    virtual_time: None,
-) -> None:
+async def test_an_error_of_add_group_that_the_program_catches() -> None:
     async with running_cluster(nodes=1, lazy=True) as cluster:
         node = cluster.nodes[1]
         await propose(cluster, "old")
-        await cluster.quit(1)
+        await cluster.quit(1, crash=True)
         cluster.machine = CannotStart
         await cluster.start(1)
         with pytest.raises(KeyError):
@@ -144,7 +140,7 @@ async def test_an_error_of_add_group_that_the_program_catches(
         assert node_report(node.up)["is_well"]
 
 
-async def test_a_slow_replay_is_waited_for(virtual_time: None) -> None:
+async def test_a_slow_replay_is_waited_for() -> None:
     released = Gate()
 
     class Slow(Journal):
@@ -156,7 +152,7 @@ async def test_a_slow_replay_is_waited_for(virtual_time: None) -> None:
 
     async with running_cluster(nodes=1) as cluster:
         await propose(cluster, "old")
-        await cluster.quit(1)
+        await cluster.quit(1, crash=True)
         cluster.machine = Slow
         await cluster.start(1)
         try:
@@ -169,9 +165,7 @@ async def test_a_slow_replay_is_waited_for(virtual_time: None) -> None:
 
 @pytest.mark.parametrize("is_probed", [False, True])
 @pytest.mark.parametrize("is_restarted", [False, True])
-async def test_a_later_failure_is_in_the_status_only(
-    virtual_time: None, is_probed: bool, is_restarted: bool
-) -> None:
+async def test_a_later_failure_is_in_the_status_only(is_probed: bool, is_restarted: bool) -> None:
     async with running_cluster(machine=CannotApply) as cluster:
         await propose(cluster, "first")
         if is_restarted:  # all at once
@@ -189,13 +183,11 @@ async def test_a_later_failure_is_in_the_status_only(
             assert not node_report(node.up)["is_well"]
 
 
-async def test_a_group_without_a_quorum_does_not_block_the_release_that_repairs_it(
-    virtual_time: None,
-) -> None:
+async def test_a_group_without_a_quorum_does_not_block_the_release_that_repairs_it() -> None:
     async with running_cluster() as cluster:
         node = cluster.nodes[3]
         await propose(cluster, "old")
-        await cluster.quit(3)
+        await cluster.quit(3, crash=True)
         for other in (1, 2):
             await driver_of(cluster.nodes[other].group()).stop()
         cluster.machine = CannotApply
@@ -203,15 +195,13 @@ async def test_a_group_without_a_quorum_does_not_block_the_release_that_repairs_
         assert not await is_ever_ready(node, STALL_TIMEOUTS - 1)
         assert await is_ever_ready(node, 3)
         # It still counts if the replay fails once there is a quorum.
-        await cluster.quit(1)
+        await cluster.quit(1, crash=True)
         cluster.machine = Journal
         await cluster.start(1)
         await eventually(lambda: why_not_ready(node.up) == FAILED)
 
 
-async def test_a_new_replica_that_cannot_apply_the_history(
-    virtual_time: None,
-) -> None:
+async def test_a_new_replica_that_cannot_apply_the_history() -> None:
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery)
         await cluster.start(1, 2)
@@ -225,16 +215,16 @@ async def test_a_new_replica_that_cannot_apply_the_history(
 
 @pytest.mark.parametrize("has_majority", [True, False])
 async def test_a_corrupt_replica_counts_only_if_its_group_has_a_majority(
-    virtual_time: None, has_majority: bool
+    has_majority: bool,
 ) -> None:
     async with running_cluster(lazy=True) as cluster:
         node = cluster.nodes[3]
         await propose(cluster, "the first", "the last")
         await cluster.settle()
-        await cluster.stop(3)
+        await cluster.stop(3, crash=True)
         damage(node, b"the last")
         if not has_majority:
-            await cluster.stop(2)
+            await cluster.stop(2, crash=True)
         await cluster.start(3)
         assert not await is_ever_ready(node, STALL_TIMEOUTS - 1)
         assert "group 1 cannot be read" in str(why_not_ready(node.up))
@@ -245,12 +235,12 @@ async def test_a_corrupt_replica_counts_only_if_its_group_has_a_majority(
 
 
 async def test_a_follower_that_replays_slowly_has_to_catch_up_with_later_entries_too(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with running_cluster() as cluster:
         node = cluster.nodes[3]
         await cluster.settle()
-        await cluster.quit(3)
+        await cluster.quit(3, crash=True)
         await propose(cluster, "old")
         await cluster.start(3)
         driver, held = driver_of(node.group()), []
@@ -269,9 +259,7 @@ async def test_a_follower_that_replays_slowly_has_to_catch_up_with_later_entries
         assert await is_ever_ready(node, 1)
 
 
-async def test_a_start_opens_the_idle_group_of_each_class_with_the_most_to_replay(
-    virtual_time: None,
-) -> None:
+async def test_a_start_opens_the_idle_group_of_each_class_with_the_most_to_replay() -> None:
     async with placing(3) as cluster:
         node = cluster.nodes[3]
         await settle(cluster)

@@ -87,7 +87,7 @@ async def started(cluster: Cluster, group_id: int = 1) -> tuple[SimNode, Any]:
     ],
 )
 async def test_a_state_that_cannot_be_serialized_is_reported_until_it_is_repaired(
-    virtual_time: None, kind: Any, value: str, nodes: int
+    kind: Any, value: str, nodes: int
 ) -> None:
     async with running_cluster(nodes=nodes, machine=kind) as cluster:
         leader, box = await started(cluster)
@@ -106,9 +106,7 @@ async def test_a_state_that_cannot_be_serialized_is_reported_until_it_is_repaire
         await eventually(lambda: not any(map(problems_of, cluster.running())), 10)
 
 
-async def test_a_large_state_is_checked_without_delaying_small_ones(
-    virtual_time: None,
-) -> None:
+async def test_a_large_state_is_checked_without_delaying_small_ones() -> None:
     async with running_cluster(nodes=1, groups=2, machine=Box) as cluster:
         (node, large), (_, small) = await started(cluster), await started(cluster, 2)
         await large.fill(20_000)
@@ -124,9 +122,7 @@ async def test_a_large_state_is_checked_without_delaying_small_ones(
 
 
 @pytest.mark.parametrize(("kind", "nodes"), [(Box, 1), (BlockingBox, 1), (SavedBox, 1), (Box, 3)])
-async def test_a_single_mutating_query_is_reported_by_name(
-    virtual_time: None, kind: Any, nodes: int
-) -> None:
+async def test_a_single_mutating_query_is_reported_by_name(kind: Any, nodes: int) -> None:
     async with running_cluster(nodes=nodes, machine=kind) as cluster:
         leader, box = await started(cluster)
         for _ in range(20):
@@ -140,14 +136,12 @@ async def test_a_single_mutating_query_is_reported_by_name(
         await box.put("good")
         await trio.sleep(10)  # long enough for three replicas to repair the divergence
         assert f"{kind.__name__}.count() changed the state" in problems_of(leader)
-        await cluster.quit(leader.node_id)
+        await cluster.quit(leader.node_id, crash=True)
         await cluster.start(leader.node_id)
         await eventually(lambda: not problems_of(leader))
 
 
-async def test_a_rare_change_among_many_queries_is_found(
-    virtual_time: None,
-) -> None:
+async def test_a_rare_change_among_many_queries_is_found() -> None:
     async with running_cluster(nodes=1, machine=Box) as cluster:
         node, box = await started(cluster)
         await box.put("good")
@@ -157,9 +151,7 @@ async def test_a_rare_change_among_many_queries_is_found(
         assert "Box.get(), or other code outside of a command, changed" in problems_of(node)
 
 
-async def test_a_nondeterministic_save_is_not_blamed_on_a_query(
-    virtual_time: None,
-) -> None:
+async def test_a_nondeterministic_save_is_not_blamed_on_a_query() -> None:
     numbers = itertools.count()
 
     class Stamped(SavedBox):
@@ -174,9 +166,7 @@ async def test_a_nondeterministic_save_is_not_blamed_on_a_query(
         assert problems_of(node) == ""
 
 
-async def test_a_hung_save_does_not_delay_other_groups(
-    virtual_time: None,
-) -> None:
+async def test_a_hung_save_does_not_delay_other_groups() -> None:
     released = Gate()
 
     class Hanging(SavedBox):
@@ -194,7 +184,7 @@ async def test_a_hung_save_does_not_delay_other_groups(
             released.set()
 
 
-async def test_a_quota_is_reported_from_80_percent(virtual_time: None) -> None:
+async def test_a_quota_is_reported_from_80_percent() -> None:
     async with running_cluster(machine=Map) as cluster:
         _, values = await started(cluster)
         await values.put("a", bytes(7_900))
@@ -218,7 +208,7 @@ class Warned(Box, is_base=True):
 
 
 async def test_idle_groups_are_not_checked_even_with_a_warning(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with running_cluster(nodes=1, machine=Warned) as cluster:
         node, box = await started(cluster)

@@ -12,9 +12,7 @@ from tests.manager.test_code_versions import deploy, releases, shop
 from trioraft.manager import group_report, node_report
 
 
-async def test_the_last_replica_names_the_method_and_the_error(
-    virtual_time: None,
-) -> None:
+async def test_the_last_replica_names_the_method_and_the_error() -> None:
     async with running_cluster() as cluster:
         leader = await cluster.leader()
         with pytest.raises(trioraft.OutcomeUnknownError):
@@ -39,9 +37,7 @@ async def test_the_last_replica_names_the_method_and_the_error(
             assert "disk" not in text
 
 
-async def test_the_leader_reports_a_follower_that_stopped_because_its_code_is_older(
-    virtual_time: None,
-) -> None:
+async def test_the_leader_reports_a_follower_that_stopped_because_its_code_is_older() -> None:
     classes = {1: shop(2), 2: shop(2), 3: shop(1)}
     with trio.fail_after(60):
         async with releases(classes) as cluster:

@@ -33,7 +33,7 @@ def names(report: dict[str, Any], key: str) -> list[Any]:
     return [row["name"] or row["group"] for row in report[key]]
 
 
-async def test_named_groups_and_the_directory(virtual_time: None) -> None:
+async def test_named_groups_and_the_directory() -> None:
     async with placing(3) as cluster:
         await settle(cluster)
         await cluster.nodes[1].up.create_group("jobs", Jobs, replicas=3)
@@ -43,7 +43,7 @@ async def test_named_groups_and_the_directory(virtual_time: None) -> None:
         other, third = sorted({1, 2, 3} - {host})
         report = await check(cluster, host, at=other)
         assert (report["answer"], names(report, "never_tolerate")) == ("yes", ["single"])
-        await cluster.quit(third)
+        await cluster.quit(third, crash=True)
         await trio.sleep(4)
         report = await check(cluster, host, at=other)
         assert report["answer"] == "no"
@@ -55,13 +55,13 @@ async def test_named_groups_and_the_directory(virtual_time: None) -> None:
 
 
 async def test_closed_groups_stay_closed_unless_a_replica_is_behind(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(_survey, "PAGE_SIZE", 2)
     async with running_cluster(groups=5, lazy=True) as cluster:
         for group_id in cluster.group_ids:
             await cluster.settle(group_id)
-        await cluster.quit(3)
+        await cluster.quit(3, crash=True)
         leader = await cluster.leader(5)
         for number in range(30):
             await leader.group(5).propose(number)
@@ -78,7 +78,7 @@ async def test_closed_groups_stay_closed_unless_a_replica_is_behind(
         assert [[*node.up.groups] for node in cluster.running()] == [[5]] * 3
 
 
-async def test_a_failed_replica_counts_until_the_group_has_no_majority(virtual_time: None) -> None:
+async def test_a_failed_replica_counts_until_the_group_has_no_majority() -> None:
     async with running_cluster() as cluster:
         await propose(cluster, "first")
         await all_ready(cluster)
@@ -95,7 +95,7 @@ async def test_a_failed_replica_counts_until_the_group_has_no_majority(virtual_t
 
 
 async def test_a_follower_counts_under_load_but_not_while_it_is_behind(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with running_cluster() as cluster, trio.open_nursery() as nursery:
         leader = await cluster.leader()
@@ -119,7 +119,7 @@ async def test_a_follower_counts_under_load_but_not_while_it_is_behind(
 
 
 async def test_an_unready_peer_an_older_peer_and_a_partition(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with running_cluster() as cluster:
         await propose(cluster, "first")
@@ -145,7 +145,7 @@ def test_a_joint_configuration_needs_both_majorities() -> None:
     assert not group.has_majority({1, 2, 3})
 
 
-async def test_a_diverged_replica_still_votes(virtual_time: None) -> None:
+async def test_a_diverged_replica_still_votes() -> None:
     async with running_cluster(machine=Tables) as cluster:  # which cannot be repaired
         leader = await cluster.leader()
         diverged, third = sorted({1, 2, 3} - {leader.node_id})
@@ -167,7 +167,7 @@ async def test_a_diverged_replica_still_votes(virtual_time: None) -> None:
 
 @pytest.mark.parametrize("name", ["jobs", "directory"])
 async def test_a_group_that_is_getting_its_third_voter_back_is_waited_for(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch, name: str
+    monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     async with placing(3) as cluster:
         await settle(cluster)

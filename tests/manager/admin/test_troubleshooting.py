@@ -70,7 +70,7 @@ def machine_of(cluster: Cluster, node_id: int = 1) -> Any:
     return cluster.nodes[node_id].machines[7]
 
 
-async def test_bound_the_wait(virtual_time: None) -> None:
+async def test_bound_the_wait() -> None:
     async with cluster_of(Counter) as cluster:
         counter, group = machine_of(cluster), cluster.nodes[1].group(7)
         assert await counter.add(1) == 1
@@ -118,7 +118,7 @@ class BrokenReports(Replicated):
 BrokenReports.__name__ = "Reports"
 
 
-async def test_fix_a_method_body(virtual_time: None) -> None:
+async def test_fix_a_method_body() -> None:
     async with cluster_of(BrokenReports) as cluster:
         with pytest.raises(trioraft.RaftError):
             await machine_of(cluster).add("first")
@@ -126,7 +126,7 @@ async def test_fix_a_method_body(virtual_time: None) -> None:
             lambda: sum(node.group(7).failure is not None for node in cluster.nodes.values()) >= 2
         )
         for node_id in cluster.node_ids:
-            await cluster.quit(node_id)
+            await cluster.quit(node_id, crash=True)
         cluster.machine = cast("Callable[[], Journal]", Reports)
         await cluster.start()
         assert await machine_of(cluster).add("second") == 2
@@ -138,14 +138,14 @@ async def test_fix_a_method_body(virtual_time: None) -> None:
         )
 
 
-async def test_replace_a_corrupt_replica(virtual_time: None) -> None:
+async def test_replace_a_corrupt_replica() -> None:
     async with cluster_of(Counter, lazy=True) as cluster:
         for manager in (node.up for node in cluster.nodes.values()):
             await manager.add_group(7, members={1, 2, 3})
         for _ in range(3):
             await machine_of(cluster).add(0x5EED)
         await eventually(lambda: machine_of(cluster, 3).value == 3 * 0x5EED)
-        await cluster.stop(3)
+        await cluster.stop(3, crash=True)
         damage(cluster.nodes[3], b"amount")
         await cluster.start(3)
         with pytest.raises(trioraft.CorruptLogError):
@@ -165,7 +165,7 @@ async def test_replace_a_corrupt_replica(virtual_time: None) -> None:
         assert cast("Counter", replica.machine).value == 3 * 0x5EED
 
 
-async def test_replace_a_corrupt_placed_replica(virtual_time: None) -> None:
+async def test_replace_a_corrupt_placed_replica() -> None:
     """Replace a corrupt replica of a named group, and then one of the group directory."""
     settings = trioraft.PlacementConfig(objects=[Counter], directory=[1, 2, 3], auto_repair=False)
     async with cluster_of(Counter, lazy=True, groups=0, placement=lambda _: settings) as cluster:
@@ -175,7 +175,7 @@ async def test_replace_a_corrupt_placed_replica(virtual_time: None) -> None:
         await counter.add(0x5EED)
         for group_id, text in ((placed.id, b"amount"), (10**12, b"newest_id")):
             await trio.sleep(5)
-            await cluster.stop(3)
+            await cluster.stop(3, crash=True)
             damage(cluster.nodes[3], text)
             await cluster.start(3)
             with pytest.raises(trioraft.CorruptLogError):
@@ -185,7 +185,7 @@ async def test_replace_a_corrupt_placed_replica(virtual_time: None) -> None:
                 group=manager.get_group(group_id),
                 third=cluster.nodes[3].up,
             )
-            await cluster.stop(3)
+            await cluster.stop(3, crash=True)
             await cluster.start(3)
             await eventually(lambda: len(cluster.nodes[3].up.group_ids) == 2)
             replica, leader = cluster.nodes[3].group(group_id), manager.get_group(group_id)
@@ -200,7 +200,7 @@ async def test_replace_a_corrupt_placed_replica(virtual_time: None) -> None:
         assert await again.add(1) == 0x5EED + 1
 
 
-async def test_replace_a_disk(virtual_time: None) -> None:
+async def test_replace_a_disk() -> None:
     async with cluster_of(Counter, lazy=True) as cluster:
         for manager in (node.up for node in cluster.nodes.values()):
             await manager.add_group(7, members={1, 2, 3})
@@ -223,7 +223,7 @@ async def test_replace_a_disk(virtual_time: None) -> None:
         assert replica.status().voters == {1, 2, 3}
 
 
-async def test_keep_one_of_two_groups(virtual_time: None) -> None:
+async def test_keep_one_of_two_groups() -> None:
     async with cluster_of(Counter, lazy=True, groups=0) as cluster:
         first, second, third = (cluster.nodes[node_id].up for node_id in (1, 2, 3))
         group = await first.add_group(7, members={1})

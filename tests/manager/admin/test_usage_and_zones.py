@@ -22,7 +22,7 @@ from trioraft.objects import Map
 from trioraft.web._site import Site
 
 
-async def test_the_largest_and_the_busiest_groups(virtual_time: None) -> None:
+async def test_the_largest_and_the_busiest_groups() -> None:
     config = PlacementConfig(objects=[Map], directory=[1])
     async with placing(1, placement=lambda _: config) as cluster:
         node = cluster.nodes[1]
@@ -45,7 +45,7 @@ async def test_the_largest_and_the_busiest_groups(virtual_time: None) -> None:
         assert metrics.count("trioraft_group_size_bytes{") == 5
         assert r'name="big\"<b>"' in metrics
 
-        await cluster.stop(1)
+        await cluster.stop(1, crash=True)
         await cluster.start(1)
         await settle(cluster)
         largest = (await group_rankings(node.up._parts))["largest"][0]
@@ -60,7 +60,7 @@ def zoned(zones: str) -> Callable[[int], PlacementConfig]:
     return lambda node_id: attrs.evolve(settings()(node_id), zone=zones[node_id - 1])
 
 
-async def test_exposed_groups_and_decommissioned_nodes(virtual_time: None) -> None:
+async def test_exposed_groups_and_decommissioned_nodes() -> None:
     async with placing(4, placement=zoned("aabc"), started=[1, 2, 3]) as cluster:
         manager = cluster.nodes[1].up
         await settle(cluster)
@@ -84,7 +84,7 @@ async def test_exposed_groups_and_decommissioned_nodes(virtual_time: None) -> No
         assert "up, decommissioning  a" in "\n".join(status_lines(report))
 
 
-async def test_calls_that_share_an_entry_count_as_writes(virtual_time: None) -> None:
+async def test_calls_that_share_an_entry_count_as_writes() -> None:
     config = PlacementConfig(objects=[Board], directory=[1, 2, 3])
     async with placing(3, placement=lambda _: config) as cluster, connect(cluster) as client:
         store = await client.create_group("busy", Board)

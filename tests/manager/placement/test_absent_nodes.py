@@ -75,9 +75,7 @@ def test_an_absent_node_must_be_suitable(flaw: str) -> None:
     assert zoned.members() == [[1, 2, 4]]
 
 
-async def test_a_strict_group_serves_although_no_leader_has_met_the_absent_node(
-    virtual_time: None,
-) -> None:
+async def test_a_strict_group_serves_although_no_leader_has_met_the_absent_node() -> None:
     async with placing(3, placement=tenants) as cluster:
         await lose(cluster, 3)
         for node_id in (1, 2):  # they forget what node 3 has announced
@@ -102,9 +100,7 @@ async def test_a_strict_group_serves_although_no_leader_has_met_the_absent_node(
             await users.put("bob", 2)
 
 
-async def test_the_absent_node_returns_after_another_initial_voter_was_forgotten(
-    virtual_time: None,
-) -> None:
+async def test_the_absent_node_returns_after_another_initial_voter_was_forgotten() -> None:
     def three_voters(_: int) -> PlacementConfig:
         return PlacementConfig(objects=[Jobs], directory=[1, 2, 4])
 
@@ -125,7 +121,7 @@ async def test_the_absent_node_returns_after_another_initial_voter_was_forgotten
         assert directory_of(cluster.nodes[3]).find("jobs").nodes == (2, 3, 4)
 
 
-async def test_a_directory_below_level_5_takes_only_live_nodes(virtual_time: None) -> None:
+async def test_a_directory_below_level_5_takes_only_live_nodes() -> None:
     async with placing(3, started=[1, 2]) as cluster:
         with patch("trioraft._features.FEATURE_LEVEL", 4):
             await cluster.start(3)

@@ -65,7 +65,7 @@ def test_the_core_advises_it_only_for_numbered_groups(group_id: int) -> None:
     assert [bool(BY_HAND.search(text)) for text in texts] == [group_id == 7] * 3
 
 
-async def test_removing_a_placed_replica_is_rejected_with_other_advice(virtual_time) -> None:
+async def test_removing_a_placed_replica_is_rejected_with_other_advice() -> None:
     async with placing(3) as cluster:
         group = await cluster.nodes[1].up.create_group("jobs", Jobs)
         with pytest.raises(GroupExistsError, match="decommission or drain the node first"):

@@ -28,7 +28,7 @@ def assert_empty(cluster: Cluster, node_id: int) -> None:
     assert node_id not in up(cluster, node_id).group(DIRECTORY).status().voters
 
 
-async def test_a_decommission_lasts_until_it_is_cancelled(virtual_time) -> None:
+async def test_a_decommission_lasts_until_it_is_cancelled() -> None:
     async with placing(4) as cluster:
         await create(cluster, 4)
         one = cluster.nodes[1].up
@@ -36,7 +36,7 @@ async def test_a_decommission_lasts_until_it_is_cancelled(virtual_time) -> None:
             assert await client.decommission(2) == []
             assert cluster.nodes[2].up.group_ids == [DIRECTORY]
             assert await one.rebalance(wait=True) == []
-            await cluster.stop(2)
+            await cluster.stop(2, crash=True)
             await eventually(lambda: 2 not in directory_of(cluster.nodes[1]).nodes)
             await cluster.start(2)
             await settle(cluster)
@@ -51,7 +51,7 @@ async def test_a_decommission_lasts_until_it_is_cancelled(virtual_time) -> None:
 
 
 @pytest.mark.slow
-async def test_a_decommission_outlasts_its_caller_and_the_directory_leader(virtual_time) -> None:
+async def test_a_decommission_outlasts_its_caller_and_the_directory_leader() -> None:
     async with placing(5) as cluster:
         await create(cluster, 4)
         leader = cluster.nodes[1].group(DIRECTORY).leader
@@ -70,7 +70,7 @@ async def test_a_decommission_outlasts_its_caller_and_the_directory_leader(virtu
 
 
 @pytest.mark.parametrize("is_dead", [False, True])
-async def test_a_decommissioned_node_is_stopped_and_forgotten(virtual_time, is_dead: bool) -> None:
+async def test_a_decommissioned_node_is_stopped_and_forgotten(is_dead: bool) -> None:
     async with placing(4) as cluster:
         await create(cluster, 3)
         one = cluster.nodes[1].up
@@ -81,7 +81,7 @@ async def test_a_decommissioned_node_is_stopped_and_forgotten(virtual_time, is_d
         await one.decommission(3)
         assert_empty(cluster, 3)
         if not is_dead:
-            await cluster.stop(3)
+            await cluster.stop(3, crash=True)
         await one.forget_node(3)
         assert await one.decommission(3) == [], "the call is idempotent"
         await check(cluster)
@@ -89,12 +89,12 @@ async def test_a_decommissioned_node_is_stopped_and_forgotten(virtual_time, is_d
 
 
 @pytest.mark.slow
-async def test_the_only_voter_of_the_directory_hands_over(virtual_time) -> None:
+async def test_the_only_voter_of_the_directory_hands_over() -> None:
     config = PlacementConfig(objects=[Jobs], directory=[1])
     async with placing(2, placement=lambda _: config) as cluster:
         await create(cluster, 2, replicas=1)
         await cluster.nodes[1].up.decommission(1)
-        await cluster.stop(1)
+        await cluster.stop(1, crash=True)
         await cluster.nodes[2].up.forget_node(1)
         await check(cluster)
         with pytest.raises(PlacementError, match="no node would be left"):
@@ -102,7 +102,7 @@ async def test_the_only_voter_of_the_directory_hands_over(virtual_time) -> None:
 
 
 @pytest.mark.slow
-async def test_the_directory_is_weakened_only_by_force(virtual_time) -> None:
+async def test_the_directory_is_weakened_only_by_force() -> None:
     async with placing(3) as cluster:
         await create(cluster, 2, replicas=1)
         with pytest.raises(PlacementError, match="'directory' cannot leave node 3: no other node"):
@@ -129,7 +129,7 @@ def zoned(node_id: int) -> PlacementConfig:
     ],
     ids=["replicas", "class", "zone"],
 )
-async def test_a_group_is_weakened_only_by_force(virtual_time, nodes, placement, reason) -> None:
+async def test_a_group_is_weakened_only_by_force(nodes, placement, reason) -> None:
     async with placing(nodes, placement=placement) as cluster:
         await create(cluster, 1)
         one = cluster.nodes[1].up
@@ -141,7 +141,7 @@ async def test_a_group_is_weakened_only_by_force(virtual_time, nodes, placement,
         await check(cluster)
 
 
-async def test_a_last_replica_is_given_up_only_by_force(virtual_time) -> None:
+async def test_a_last_replica_is_given_up_only_by_force() -> None:
     async with placing(3, without_jobs=[1, 2]) as cluster:
         await create(cluster, 0)
         await cluster.nodes[3].up.create_group("only", Jobs, replicas=1)
@@ -151,7 +151,7 @@ async def test_a_last_replica_is_given_up_only_by_force(virtual_time) -> None:
         assert "only replica" in move.reason
         with pytest.raises(PlacementError, match="'only' cannot leave node 3"):
             await one.rebalance(without=[3], wait=True)
-        await cluster.stop(3)
+        await cluster.stop(3, crash=True)
         await trio.sleep(10)
         for call in (one.forget_node, one.forget_store):
             with pytest.raises(ConfigError, match="the only replica of 1 group: 'only'"):
@@ -164,7 +164,7 @@ async def test_a_last_replica_is_given_up_only_by_force(virtual_time) -> None:
         assert (await one.find_group("only")).nodes == (3,)
 
 
-async def test_a_numbered_group_on_other_nodes_is_named(virtual_time) -> None:
+async def test_a_numbered_group_on_other_nodes_is_named() -> None:
     async with placing(4) as cluster:
         await settle(cluster)
         group = await cluster.nodes[4].up.add_group(7, Jobs(), members=[4])
@@ -175,7 +175,7 @@ async def test_a_numbered_group_on_other_nodes_is_named(virtual_time) -> None:
         assert await cluster.nodes[1].up.decommission(4) == []
 
 
-async def test_a_numbered_group_on_a_busy_node_is_not_overlooked(virtual_time, monkeypatch):
+async def test_a_numbered_group_on_a_busy_node_is_not_overlooked(monkeypatch):
     original, busy_until = NodeService.call, trio.current_time()
 
     async def call(self, caller, method, arguments, send):
@@ -193,7 +193,7 @@ async def test_a_numbered_group_on_a_busy_node_is_not_overlooked(virtual_time, m
 
 
 @pytest.mark.slow
-async def test_a_missing_quorum_is_named(virtual_time) -> None:
+async def test_a_missing_quorum_is_named() -> None:
     async with placing(5, without_jobs=[1, 2]) as cluster:
         await create(cluster, 0)
         await cluster.nodes[3].up.create_group("jobs", Jobs)
@@ -209,14 +209,14 @@ async def test_a_missing_quorum_is_named(virtual_time) -> None:
 
 
 @pytest.mark.parametrize("node_id", [9, "3", None, [3]])
-async def test_an_unknown_node_is_rejected(virtual_time, node_id) -> None:
+async def test_an_unknown_node_is_rejected(node_id) -> None:
     async with placing(3) as cluster:
         for call in (cluster.nodes[1].up.decommission, cluster.nodes[1].up.cancel_decommission):
             with pytest.raises(ConfigError, match="placement is not enabled on node"):
                 await call(node_id)
 
 
-async def test_a_drained_node_that_was_silent_registers_again(virtual_time) -> None:
+async def test_a_drained_node_that_was_silent_registers_again() -> None:
     async with placing(4) as cluster:
         await create(cluster, 3)
         await cluster.nodes[1].up.rebalance(without=[4], wait=True)
@@ -232,7 +232,7 @@ async def test_a_drained_node_that_was_silent_registers_again(virtual_time) -> N
 
 
 @pytest.mark.slow
-async def test_no_group_needs_a_decommissioned_node_despite_faults(virtual_time, seed) -> None:
+async def test_no_group_needs_a_decommissioned_node_despite_faults(seed) -> None:
     async with placing(5, seed=seed, seconds=900) as cluster:
         await create(cluster, 5)
         rng, retired = cluster.rng, cluster.rng.randint(1, 4)
@@ -257,13 +257,13 @@ async def test_no_group_needs_a_decommissioned_node_despite_faults(virtual_time,
                 for group in node.up.groups.values() if node.node_id != retired else ():
                     status = group.status()
                     assert not group.is_leader or retired not in status.voters | status.outgoing
-        await cluster.stop(retired)
+        await cluster.stop(retired, crash=True)
         await cluster.nodes[5].up.forget_node(retired)
         await check(cluster)
 
 
 @pytest.mark.slow
-async def test_a_capped_plan_does_not_end_the_wait(virtual_time, monkeypatch) -> None:
+async def test_a_capped_plan_does_not_end_the_wait(monkeypatch) -> None:
     monkeypatch.setattr("trioraft.manager.placement._progress.MOVES_MAX", 1)
     async with placing(5) as cluster:
         await create(cluster, 6)

@@ -33,7 +33,7 @@ async def timeouts_per_move(cluster: Cluster) -> float:
     return seconds / moves / CALM.election_timeout
 
 
-async def test_a_move_does_not_wait_for_a_retransmission(virtual_time, monkeypatch) -> None:
+async def test_a_move_does_not_wait_for_a_retransmission(monkeypatch) -> None:
     open_placed = LocalReplicas.open_placed
 
     async def open_slowly(*arguments: Any, **more: Any) -> Any:
@@ -46,12 +46,12 @@ async def test_a_move_does_not_wait_for_a_retransmission(virtual_time, monkeypat
         assert await timeouts_per_move(cluster) < 0.25
 
 
-async def test_a_move_after_a_restart_does_not_wait_for_an_election_timeout(virtual_time) -> None:
+async def test_a_move_after_a_restart_does_not_wait_for_an_election_timeout() -> None:
     async with placing(4) as cluster:
         await create(cluster, 4)
         await settle(cluster)
         for node_id in cluster.nodes:
-            await cluster.stop(node_id)
+            await cluster.stop(node_id, crash=True)
         await cluster.start()
         await cluster.nodes[1].up.list_groups()
         await settle(cluster)
@@ -59,7 +59,7 @@ async def test_a_move_after_a_restart_does_not_wait_for_an_election_timeout(virt
         assert await timeouts_per_move(cluster) < 0.25
 
 
-async def test_each_replica_is_reported_once(virtual_time, monkeypatch) -> None:
+async def test_each_replica_is_reported_once(monkeypatch) -> None:
     reconcile, calls = Reconciler._open_or_remove, []
 
     async def count(*arguments: Any) -> bool:
@@ -93,7 +93,7 @@ async def test_a_long_plan_is_not_checked_move_by_move() -> None:
 
 
 @pytest.mark.parametrize("call", [("decommission-progress", [4]), ("rebalance-progress", [])])
-async def test_a_long_plan_is_not_rebuilt_for_each_poll(virtual_time, monkeypatch, call) -> None:
+async def test_a_long_plan_is_not_rebuilt_for_each_poll(monkeypatch, call) -> None:
     moves = [PlannedMove(group=n, name=str(n), out=4, into=1, reason="") for n in range(1000)]
     async with placing(4) as cluster:
         await settle(cluster)

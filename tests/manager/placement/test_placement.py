@@ -145,9 +145,7 @@ def up(cluster: Cluster, *but: int) -> SimNode:
 # --- creating and finding -------------------------------------------------------------------------
 
 
-async def test_a_group_created_from_any_node_is_available_immediately(
-    virtual_time: None,
-) -> None:
+async def test_a_group_created_from_any_node_is_available_immediately() -> None:
     async with placing() as cluster:
         first = await cluster.nodes[5].up.create_group("first", Jobs)
         began = trio.current_time()
@@ -164,7 +162,7 @@ async def test_a_group_created_from_any_node_is_available_immediately(
         await check(cluster)
 
 
-async def test_concurrent_creations_of_one_name_yield_one_group(virtual_time: None) -> None:
+async def test_concurrent_creations_of_one_name_yield_one_group() -> None:
     async with placing() as cluster:
         found = list[PlacedGroup]()
 
@@ -182,7 +180,7 @@ async def test_concurrent_creations_of_one_name_yield_one_group(virtual_time: No
         await check(cluster)
 
 
-async def test_a_node_without_the_class_gets_no_group_of_it(virtual_time: None) -> None:
+async def test_a_node_without_the_class_gets_no_group_of_it() -> None:
     async with placing(without_jobs=(1, 2)) as cluster:
         group = await cluster.nodes[4].up.create_group("jobs", Jobs)
         assert group.nodes == (3, 4, 5)
@@ -202,7 +200,7 @@ async def test_a_node_without_the_class_gets_no_group_of_it(virtual_time: None) 
             await cluster.nodes[1].up.find_group("more")
 
 
-async def test_a_node_gets_no_more_groups_than_it_allows(virtual_time: None) -> None:
+async def test_a_node_gets_no_more_groups_than_it_allows() -> None:
     async with placing(3, groups_max=2) as cluster:
         for name in ("one", "two"):
             await cluster.nodes[1].up.create_group(name, Jobs)
@@ -213,7 +211,7 @@ async def test_a_node_gets_no_more_groups_than_it_allows(virtual_time: None) -> 
         await check(cluster)
 
 
-async def test_nodes_without_placement_get_no_groups(virtual_time: None) -> None:
+async def test_nodes_without_placement_get_no_groups() -> None:
     """This also covers nodes of an earlier version, which lack placement."""
 
     def some(node_id: int) -> PlacementConfig | None:
@@ -228,7 +226,7 @@ async def test_nodes_without_placement_get_no_groups(virtual_time: None) -> None
         assert cluster.nodes[4].up.group_ids == []
 
 
-async def test_the_caller_waits_for_nodes_that_have_yet_to_start(virtual_time: None) -> None:
+async def test_the_caller_waits_for_nodes_that_have_yet_to_start() -> None:
     async with placing(started=(1, 2)) as cluster:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cluster.nodes[1].up.create_group, "jobs", Jobs)
@@ -239,7 +237,7 @@ async def test_the_caller_waits_for_nodes_that_have_yet_to_start(virtual_time: N
         await check(cluster)
 
 
-async def test_ids_of_named_groups_are_reserved(virtual_time: None) -> None:
+async def test_ids_of_named_groups_are_reserved() -> None:
     async with placing(3) as cluster:
         manager = cluster.nodes[1].up
         with pytest.raises(trioraft.ConfigError, match="choose another id, or call create_group"):
@@ -256,9 +254,7 @@ async def test_ids_of_named_groups_are_reserved(virtual_time: None) -> None:
         (("a", 7), "7 is not in `objects`"),
     ],
 )
-async def test_invalid_create_group_arguments_are_rejected(
-    virtual_time: None, arguments: Any, text: str
-) -> None:
+async def test_invalid_create_group_arguments_are_rejected(arguments: Any, text: str) -> None:
     async with placing(started=(1,)) as cluster:
         name, kind, *replicas = arguments
         with pytest.raises(trioraft.ConfigError, match=text):
@@ -267,7 +263,7 @@ async def test_invalid_create_group_arguments_are_rejected(
             )
 
 
-async def test_create_group_fails_on_a_node_without_placement(virtual_time: None) -> None:
+async def test_create_group_fails_on_a_node_without_placement() -> None:
     with trio.fail_after(60):
         async with trio.open_nursery() as nursery:
             cluster = Cluster(nursery, nodes=1)
@@ -280,7 +276,7 @@ async def test_create_group_fails_on_a_node_without_placement(virtual_time: None
 # --- clients --------------------------------------------------------------------------------------
 
 
-async def test_a_client_creates_a_group_and_uses_it(virtual_time: None) -> None:
+async def test_a_client_creates_a_group_and_uses_it() -> None:
     async with placing() as cluster:
         async with connect(cluster, 5, 4) as client:
             jobs = await client.create_group("jobs", Jobs)
@@ -299,7 +295,7 @@ async def test_a_client_creates_a_group_and_uses_it(virtual_time: None) -> None:
                 await client.find_group("jobs", Jobs)
 
 
-async def test_only_operators_change_the_directory(virtual_time: None) -> None:
+async def test_only_operators_change_the_directory() -> None:
     """The directory is a replicated object, but the `command` right must not give access to it."""
     async with placing(3) as cluster:
         await cluster.nodes[1].up.create_group("jobs", Jobs)
@@ -317,7 +313,7 @@ async def test_only_operators_change_the_directory(virtual_time: None) -> None:
 # --- starts ---------------------------------------------------------------------------------------
 
 
-async def test_a_node_opens_its_groups_without_the_directory(virtual_time: None) -> None:
+async def test_a_node_opens_its_groups_without_the_directory() -> None:
     """A group's class is recorded on the node's own disk."""
     async with placing() as cluster:
         await cluster.nodes[1].up.create_group("one", Jobs)
@@ -331,10 +327,10 @@ async def test_a_node_opens_its_groups_without_the_directory(virtual_time: None)
         await check(cluster)
 
 
-async def test_opening_a_group_fails_if_its_class_is_missing(virtual_time: None) -> None:
+async def test_opening_a_group_fails_if_its_class_is_missing() -> None:
     async with placing(3) as cluster:
         group = await cluster.nodes[1].up.create_group("jobs", Jobs)
-        await cluster.stop(3)
+        await cluster.stop(3, crash=True)
         cluster.placement = settings(without_jobs=(3,))
         await cluster.start(3)
         with pytest.raises(
@@ -347,9 +343,7 @@ async def test_opening_a_group_fails_if_its_class_is_missing(virtual_time: None)
 # --- deleting -------------------------------------------------------------------------------------
 
 
-async def test_a_deleted_group_is_gone_everywhere_and_its_name_is_free(
-    virtual_time: None,
-) -> None:
+async def test_a_deleted_group_is_gone_everywhere_and_its_name_is_free() -> None:
     async with placing(3) as cluster:
         manager = cluster.nodes[1].up
         old = await manager.create_group("jobs", Jobs)
@@ -370,7 +364,7 @@ async def test_a_deleted_group_is_gone_everywhere_and_its_name_is_free(
 
 
 @pytest.mark.slow
-async def test_a_plan_shows_what_is_moved_to_new_nodes(virtual_time: None) -> None:
+async def test_a_plan_shows_what_is_moved_to_new_nodes() -> None:
     async with placing(started=(1, 2, 3)) as cluster:
         for number in range(10):
             await cluster.nodes[1].up.create_group(f"jobs {number}", Jobs)
@@ -387,7 +381,7 @@ async def test_a_plan_shows_what_is_moved_to_new_nodes(virtual_time: None) -> No
         assert {row["load"] for row in directory_of(up(cluster)).nodes.values()} == {6}
 
 
-async def test_a_cluster_grows_from_one_node(virtual_time: None) -> None:
+async def test_a_cluster_grows_from_one_node() -> None:
     """The directory and the existing groups then survive the loss of the first node."""
 
     def first(_: int) -> PlacementConfig:
@@ -415,7 +409,7 @@ async def test_a_cluster_grows_from_one_node(virtual_time: None) -> None:
         assert (await two.create_group("notes", Jobs, replicas=2)).nodes == (2, 3)
 
 
-async def test_a_node_is_drained_before_its_removal(virtual_time: None) -> None:
+async def test_a_node_is_drained_before_its_removal() -> None:
     async with placing(4) as cluster:
         for number in range(4):
             await cluster.nodes[1].up.create_group(f"jobs {number}", Jobs)
@@ -424,16 +418,14 @@ async def test_a_node_is_drained_before_its_removal(virtual_time: None) -> None:
         await cluster.nodes[1].up.rebalance(without=[2])
         await check(cluster)
         assert cluster.nodes[2].up.group_ids == [DIRECTORY]
-        await cluster.stop(2)
+        await cluster.stop(2, crash=True)
         await eventually(lambda: 2 not in directory_of(cluster.nodes[1]).nodes)
         await cluster.nodes[1].up.forget_node(2)
         await cluster.nodes[1].up.create_group("another", Jobs)
         await check(cluster)
 
 
-async def test_a_lost_disk_is_replaced_though_there_is_no_other_node(
-    virtual_time: None,
-) -> None:
+async def test_a_lost_disk_is_replaced_though_there_is_no_other_node() -> None:
     async with placing(3) as cluster:
         group = await cluster.nodes[1].up.create_group("jobs", Jobs)
         assert await finish(cluster.nodes[1], group.id) == 1
@@ -453,7 +445,7 @@ async def test_a_lost_disk_is_replaced_though_there_is_no_other_node(
         assert await finish(cluster.nodes[3], group.id) > 1
 
 
-async def test_a_dead_member_is_replaced_after_replace_after(virtual_time: None) -> None:
+async def test_a_dead_member_is_replaced_after_replace_after() -> None:
     async with placing(replace_after=20) as cluster:
         group = await cluster.nodes[1].up.create_group("jobs", Jobs)
         assert group.nodes == (1, 2, 3)
@@ -476,9 +468,7 @@ async def test_a_dead_member_is_replaced_after_replace_after(virtual_time: None)
 
 
 @pytest.mark.slow
-async def test_a_node_that_dies_while_it_replaces_another_one_is_replaced(
-    virtual_time: None,
-) -> None:
+async def test_a_node_that_dies_while_it_replaces_another_one_is_replaced() -> None:
     async with placing(replace_after=20) as cluster:
         group = await cluster.nodes[1].up.create_group("jobs", Jobs)
         dead = next(each for each in group.nodes if each != 1)
@@ -498,9 +488,7 @@ async def test_a_node_that_dies_while_it_replaces_another_one_is_replaced(
         assert cluster.nodes[1].group(group.id).status().voters == {*found.nodes}
 
 
-async def test_nothing_is_replaced_while_a_majority_is_unreachable(
-    virtual_time: None,
-) -> None:
+async def test_nothing_is_replaced_while_a_majority_is_unreachable() -> None:
     async with placing(replace_after=20) as cluster:
         await cluster.nodes[1].up.create_group("jobs", Jobs)
         for node_id in (3, 4, 5):
@@ -510,9 +498,7 @@ async def test_nothing_is_replaced_while_a_majority_is_unreachable(
         await check(cluster)
 
 
-async def test_an_unreachable_node_is_not_replaced_by_default(
-    virtual_time: None,
-) -> None:
+async def test_an_unreachable_node_is_not_replaced_by_default() -> None:
     async with placing() as cluster:
         group = await cluster.nodes[1].up.create_group("jobs", Jobs)
         await cluster.crash(3)
@@ -520,9 +506,7 @@ async def test_an_unreachable_node_is_not_replaced_by_default(
         assert await cluster.nodes[1].up.find_group("jobs") == group
 
 
-async def test_a_node_unreachable_only_from_the_directory_leader_is_kept(
-    virtual_time: None,
-) -> None:
+async def test_a_node_unreachable_only_from_the_directory_leader_is_kept() -> None:
     async with placing(replace_after=20) as cluster:
         leader = await cluster.leader(DIRECTORY)
         silent = next(each for each in (4, 5) if each != leader.node_id)
@@ -541,7 +525,7 @@ async def test_a_node_unreachable_only_from_the_directory_leader_is_kept(
             assert await leader.up.find_group(group.name) == group
 
 
-async def test_idle_named_groups_send_no_messages(virtual_time: None) -> None:
+async def test_idle_named_groups_send_no_messages() -> None:
     async with placing(3) as cluster:
         for number in range(10):
             await cluster.nodes[1].up.create_group(f"jobs {number}", Jobs)
@@ -570,9 +554,7 @@ async def crash_at(cluster: Cluster, index: int, *, is_leader: bool) -> None:
     ("step", "is_leader"),
     [(2, True), (4, False), *slow(*((step, True) for step in (0, 1, 3, 4, 5, 6, 7)), (1, False))],
 )
-async def test_a_creation_survives_a_crash_at_each_step(
-    virtual_time: None, step: int, is_leader: bool
-) -> None:
+async def test_a_creation_survives_a_crash_at_each_step(step: int, is_leader: bool) -> None:
     async with placing(4, seed=step) as cluster:
         await settle(cluster)
         index = (await cluster.leader(DIRECTORY)).group(DIRECTORY).status().last_index
@@ -597,9 +579,7 @@ async def test_a_creation_survives_a_crash_at_each_step(
     ("step", "is_leader"),
     [(2, True), (3, False), *slow(*((step, True) for step in (0, 1, 3, 4, 5)), (0, False))],
 )
-async def test_a_move_survives_a_crash_at_each_step(
-    virtual_time: None, step: int, is_leader: bool
-) -> None:
+async def test_a_move_survives_a_crash_at_each_step(step: int, is_leader: bool) -> None:
     async with placing(4, seed=10 + step, replace_after=200) as cluster:
         for number in range(2):
             await cluster.nodes[1].up.create_group(f"jobs {number}", Jobs)

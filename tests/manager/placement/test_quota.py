@@ -44,7 +44,7 @@ def limits(cluster, group):
     return {node.group(group.id).machine._trioraft.state.quota for node in cluster.running()}
 
 
-async def test_a_new_group_has_its_quota_when_it_is_returned(virtual_time):
+async def test_a_new_group_has_its_quota_when_it_is_returned():
     async with placing(3, placement=with_quotas({1: 1000, 2: 1000, 3: 1000})) as cluster:
         manager = cluster.nodes[1].up
         for kind in (Set, Queue, Plans, Map):
@@ -54,7 +54,7 @@ async def test_a_new_group_has_its_quota_when_it_is_returned(virtual_time):
             await made.put("key", "x" * 1000)
 
 
-async def test_classes_without_quotas_are_left_alone(virtual_time):
+async def test_classes_without_quotas_are_left_alone():
     async with placing(3, placement=with_quotas({1: 1, 2: 1, 3: 1})) as cluster:
         manager = cluster.nodes[1].up
         assert (
@@ -65,7 +65,7 @@ async def test_classes_without_quotas_are_left_alone(virtual_time):
         assert {node.group(accounts.id).machine.calls for node in cluster.running()} == {0}
 
 
-async def test_replicas_agree_although_the_nodes_differ(virtual_time):
+async def test_replicas_agree_although_the_nodes_differ():
     async with placing(3, placement=with_quotas({1: 1000, 2: 2000, 3: None})) as cluster:
         seen, names = set(), map(str, itertools.count())
         while seen != {1000, 2000, None}:  # until every node has been a group's first leader
@@ -75,13 +75,13 @@ async def test_replicas_agree_although_the_nodes_differ(virtual_time):
             seen.add(limit)
 
 
-async def test_existing_groups_keep_their_quota_through_restarts_and_moves(virtual_time):
+async def test_existing_groups_keep_their_quota_through_restarts_and_moves():
     quotas = {}
     async with placing(4, started=[1, 2, 3], placement=with_quotas(quotas)) as cluster:
         old = await cluster.nodes[1].up.create_group("old", Map)
         quotas.update(dict.fromkeys([1, 2, 3, 4], 1000))
         for node_id in (1, 2, 3):
-            await cluster.quit(node_id)
+            await cluster.quit(node_id, crash=True)
             await cluster.start(node_id)
         await cluster.start(4)
         await settle(cluster)
@@ -96,7 +96,7 @@ async def test_existing_groups_keep_their_quota_through_restarts_and_moves(virtu
 
 
 @pytest.mark.parametrize("has_set", [False, True])
-async def test_the_first_leader_crashes(virtual_time, monkeypatch, has_set):
+async def test_the_first_leader_crashes(monkeypatch, has_set):
     """Its successor sets the quota only if it is still missing."""
     original, first = Reconciler._set_quota, []
 

@@ -96,7 +96,7 @@ def test_a_group_named_directory_takes_precedence() -> None:
     assert (zoned.directory.find("directory").replicas, zoned.directory.voter_count) == (1, 0)
 
 
-async def test_a_group_shrinks_from_five_replicas_to_one(virtual_time: None) -> None:
+async def test_a_group_shrinks_from_five_replicas_to_one() -> None:
     async with placing() as cluster, connect(cluster, 2) as client:
         await settle(cluster)
         jobs = await client.create_group("jobs", Jobs, replicas=5)
@@ -115,7 +115,7 @@ async def test_a_group_shrinks_from_five_replicas_to_one(virtual_time: None) -> 
 
 
 async def test_a_group_does_not_shrink_to_a_replica_that_has_stopped(
-    virtual_time: None, caplog: pytest.LogCaptureFixture
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with placing(3) as cluster:
         one = cluster.nodes[1].up
@@ -139,7 +139,7 @@ def voter_counts(cluster: Cluster) -> set[int]:
     return {len(node.group(DIRECTORY).status().voters) for node in cluster.running()}
 
 
-async def test_the_directorys_voter_count_outlasts_restarts(virtual_time: None) -> None:
+async def test_the_directorys_voter_count_outlasts_restarts() -> None:
     async with placing() as cluster:
         await settle(cluster)
         for count in (5, 1):
@@ -158,7 +158,7 @@ async def test_the_directorys_voter_count_outlasts_restarts(virtual_time: None) 
         assert voter_counts(cluster) == {1}
 
 
-async def test_below_level_5_a_count_only_rises(virtual_time: None) -> None:
+async def test_below_level_5_a_count_only_rises() -> None:
     async with placing(3, started=[1, 2]) as cluster:
         with patch("trioraft._features.FEATURE_LEVEL", 4):
             await cluster.start(3)

@@ -6,7 +6,7 @@ from tests.manager.cluster import eventually
 from tests.manager.placement.test_placement import Jobs, check, placing
 
 
-async def test_a_replica_is_deleted_after_all_its_peers_have_left_too(virtual_time):
+async def test_a_replica_is_deleted_after_all_its_peers_have_left_too():
     async with placing(nodes=6) as cluster:
         operator = cluster.nodes[6].up
         group = await operator.create_group("jobs", Jobs)

@@ -27,9 +27,7 @@ class Tags(Replicated):
 @pytest.mark.parametrize(
     ("empty", "cause"), [(set, "attribute 'tags'"), (lambda: 1 / 0, "division by zero")]
 )
-async def test_the_caller_learns_why_and_a_correction_starts_the_group(
-    virtual_time, monkeypatch, empty, cause
-):
+async def test_the_caller_learns_why_and_a_correction_starts_the_group(monkeypatch, empty, cause):
     monkeypatch.setattr(Tags, "empty", staticmethod(empty))
     config = PlacementConfig(objects=[Tags], directory=[1])
     async with placing(2, seconds=60, placement=lambda _: config) as cluster:
@@ -39,13 +37,13 @@ async def test_the_caller_learns_why_and_a_correction_starts_the_group(
                     await caller.create_group("tags", Tags, replicas=1)
         monkeypatch.setattr(Tags, "empty", staticmethod(list))
         for node_id in cluster.node_ids:
-            await cluster.quit(node_id)
+            await cluster.quit(node_id, crash=True)
             await cluster.start(node_id)
         async with connect(cluster) as client:
             assert await (await client.create_group("tags", Tags, replicas=1)).count() == 0
 
 
-async def test_a_node_without_the_class_names_the_members(virtual_time, monkeypatch):
+async def test_a_node_without_the_class_names_the_members(monkeypatch):
     def placement(node_id):
         return PlacementConfig(objects=[Tags] if node_id == 2 else [], directory=[1])
 
@@ -53,12 +51,12 @@ async def test_a_node_without_the_class_names_the_members(virtual_time, monkeypa
         with pytest.raises(PlacementError, match=r"'tags' has not started on nodes \[2\].*logs"):
             await cluster.nodes[1].up.create_group("tags", "Tags", replicas=1)
         monkeypatch.setattr(Tags, "empty", staticmethod(list))
-        await cluster.quit(2)
+        await cluster.quit(2, crash=True)
         await cluster.start(2)
         assert (await cluster.nodes[1].up.create_group("tags", "Tags", replicas=1)).name == "tags"
 
 
-async def test_a_client_of_a_node_without_the_class_gets_the_same_error(virtual_time):
+async def test_a_client_of_a_node_without_the_class_gets_the_same_error():
     def placement(node_id):
         return PlacementConfig(objects=[Tags] if node_id == 2 else [], directory=[1])
 
@@ -70,7 +68,7 @@ async def test_a_client_of_a_node_without_the_class_gets_the_same_error(virtual_
             await client.create_group("tags", Tags, replicas=1)
 
 
-async def test_the_time_limit_grows_with_the_number_of_new_groups(virtual_time, monkeypatch):
+async def test_the_time_limit_grows_with_the_number_of_new_groups(monkeypatch):
     open_placed = LocalReplicas.open_placed
 
     async def open_slowly(*arguments, **options):
@@ -87,7 +85,7 @@ async def test_the_time_limit_grows_with_the_number_of_new_groups(virtual_time, 
         assert trio.current_time() - began >= 70
 
 
-async def test_a_database_needs_a_real_disk(virtual_time):
+async def test_a_database_needs_a_real_disk():
     class Rows(ReplicatedDatabase):
         pass
 

@@ -62,7 +62,7 @@ async def bring_back(cluster: Cluster, lost: Collection[int]) -> None:
     await trio.sleep(15)  # let them learn which of their replicas have moved
 
 
-async def test_groups_and_the_directory_survive_a_zone(virtual_time: None) -> None:
+async def test_groups_and_the_directory_survive_a_zone() -> None:
     async with placing(6, placement=in_zones()) as cluster:
         for number in range(4):
             assert is_safe((await cluster.nodes[6].up.create_group(f"g{number}", Jobs)).nodes)
@@ -71,7 +71,7 @@ async def test_groups_and_the_directory_survive_a_zone(virtual_time: None) -> No
 
 
 async def test_groups_from_before_a_zone_existed_are_repaired_unasked(
-    virtual_time: None, caplog: pytest.LogCaptureFixture
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with placing(5, started=[1, 2, 3, 4], placement=in_zones()) as cluster:
         await trio.sleep(15)
@@ -83,7 +83,7 @@ async def test_groups_from_before_a_zone_existed_are_repaired_unasked(
         await until_safe(cluster)
 
 
-async def test_a_resized_group_never_has_four_voters(virtual_time: None) -> None:
+async def test_a_resized_group_never_has_four_voters() -> None:
     async with placing(5, placement=in_zones()) as cluster:
         group = await up(cluster).up.create_group("jobs", Jobs)
         await until_safe(cluster)
@@ -97,7 +97,7 @@ async def test_a_resized_group_never_has_four_voters(virtual_time: None) -> None
 
 
 @pytest.mark.slow
-async def test_a_zone_that_was_replaced_gets_its_replicas_back(virtual_time: None) -> None:
+async def test_a_zone_that_was_replaced_gets_its_replicas_back() -> None:
     async with placing(6, placement=in_zones(replace_after=20)) as cluster:
         for number in range(4):
             await up(cluster).up.create_group(f"g{number}", Jobs)
@@ -112,9 +112,7 @@ async def test_a_zone_that_was_replaced_gets_its_replicas_back(virtual_time: Non
 
 
 @pytest.mark.slow
-async def test_groups_created_during_a_partition_are_repaired_when_it_heals(
-    virtual_time: None,
-) -> None:
+async def test_groups_created_during_a_partition_are_repaired_when_it_heals() -> None:
     async with placing(5, placement=in_zones()) as cluster:
         await until_safe(cluster)
         cluster.network.isolate(5)
@@ -126,14 +124,12 @@ async def test_groups_created_during_a_partition_are_repaired_when_it_heals(
 
 
 @pytest.mark.slow
-async def test_a_node_that_returns_in_another_zone_loses_replicas(
-    virtual_time: None,
-) -> None:
+async def test_a_node_that_returns_in_another_zone_loses_replicas() -> None:
     async with placing(6, placement=in_zones()) as cluster:
         for number in range(4):
             await up(cluster).up.create_group(f"g{number}", Jobs)
         await until_safe(cluster)
-        await cluster.quit(5)
+        await cluster.quit(5, crash=True)
         cluster.placement = in_zones(moved := ZONES | {5: "a"})
         await cluster.start(5)
         await until_safe(cluster, moved)
@@ -143,9 +139,7 @@ async def test_a_node_that_returns_in_another_zone_loses_replicas(
 @pytest.mark.slow
 @pytest.mark.parametrize("zone", "abc")
 @pytest.mark.parametrize("operation", ["drain", "resize"])
-async def test_a_zone_is_lost_at_each_step_of_a_move(
-    virtual_time: None, operation: str, zone: str
-) -> None:
+async def test_a_zone_is_lost_at_each_step_of_a_move(operation: str, zone: str) -> None:
     """A step is a change in what any replica knows of the configurations."""
     kinds = set[str]()
     for last in range(100):
@@ -201,7 +195,7 @@ async def gather_leaders(cluster: Cluster) -> None:
 
 
 async def test_leaders_even_out_after_a_while_and_then_stay(
-    virtual_time: None, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Each node sees only some of the groups, so its own view would make it give away too many."""
     monkeypatch.setattr(_leaders, "INTERVAL", 18)
@@ -221,14 +215,12 @@ async def test_leaders_even_out_after_a_while_and_then_stay(
 
 
 @pytest.mark.slow
-async def test_a_restarted_node_gets_leaders_later_and_a_draining_node_none(
-    virtual_time: None,
-) -> None:
+async def test_a_restarted_node_gets_leaders_later_and_a_draining_node_none() -> None:
     async with placing(3, seconds=900, placement=in_zones({}, even_leaders=True)) as cluster:
         for number in range(9):
             await up(cluster).up.create_group(f"g{number}", Jobs)
         await trio.sleep(100)
-        await cluster.quit(3)
+        await cluster.quit(3, crash=True)
         await cluster.start(3)
         await trio.sleep(55)
         assert led(cluster)[3] == 0

@@ -55,7 +55,7 @@ async def corrupt_snapshots(site: Site, group_id: int, *node_ids: int) -> bytes:
     for node_id in node_ids:
         await site.up[node_id].get_group(group_id).snapshot()
     await trio.sleep(1)
-    await site.stop(node_ids)
+    await site.stop(node_ids, crash=True)
     for node_id in node_ids:
         snapshots = Path(f"d{node_id}/group-{group_id}/snapshots").glob("*.snap")
         newest = max(snapshots, key=lambda each: int(each.name.partition("-")[0]))

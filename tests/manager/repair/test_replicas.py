@@ -32,8 +32,6 @@ from trioraft.manager.service._methods import METHODS
 from trioraft.objects import ReplicatedDatabase
 from trioraft.storage import SetAside
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
-
 Patch = pytest.MonkeyPatch
 
 
@@ -72,7 +70,7 @@ async def test_the_group_removes_the_replica_before_its_files_move(
         note = problems(site, key="notes")["repaired"]
         assert "'kv'" in note
         assert "d1/set-aside" in note
-        await site.stop([2])
+        await site.stop([2], crash=True)
         assert await site.write("kv") == site.acknowledged["kv"][:-1]
 
 
@@ -145,7 +143,7 @@ async def test_a_replica_that_is_still_restoring_is_not_healthy(
 async def test_the_repair_waits_for_a_node_that_is_down(tmp_path: Path, monkeypatch: Patch) -> None:
     async with cluster(tmp_path, monkeypatch, "kv") as site:
         await corrupt_snapshots(site, site.ids["kv"], VICTIM)
-        await site.stop([2])
+        await site.stop([2], crash=True)
         await site.start([VICTIM])
         await is_left_alone(site, site.ids["kv"], "node 2 is down")
         await site.start([2])
@@ -201,7 +199,7 @@ async def test_only_corrupt_storage_is_rebuilt(
     async with cluster(tmp_path, monkeypatch, "kv") as site:
         kv = site.ids["kv"]
         await site.up[VICTIM].get_group(kv).snapshot()
-        await site.stop([VICTIM])
+        await site.stop([VICTIM], crash=True)
 
         def fail(*_: Any) -> Any:
             if fault == "its own file":
@@ -325,7 +323,7 @@ async def test_a_restart_resumes_the_repair(
             crashing.setattr(target, hang)
             await site.start([VICTIM])
             await until(reached.is_set)
-            await site.stop([VICTIM])
+            await site.stop([VICTIM], crash=True)
         await site.write("kv")
         await site.start([VICTIM])
         await repaired(site, "kv")
@@ -344,7 +342,7 @@ async def test_the_tombstone_bars_a_number_that_the_corrupt_log_has_lost(
         await site.start([VICTIM])
         await repaired(site, "kv")
         former = members(site, kv)[VICTIM]
-        await site.stop([VICTIM])
+        await site.stop([VICTIM], crash=True)
         shutil.rmtree("d1/wal")
 
         async def watch(self: Any, record: Any) -> None:
@@ -379,7 +377,7 @@ async def test_a_corrupt_database_is_set_aside(tmp_path: Path, monkeypatch: Patc
         db = (await site.any().create_group("db", Notes)).id
         await site.up[2].get_group(db).machine.add(7)
         await trio.sleep(2)
-        await site.stop([VICTIM])
+        await site.stop([VICTIM], crash=True)
         for journal in Path(f"d1/databases/{db}").glob("1.db-*"):
             journal.unlink()  # it has a copy of the first page
         corrupt = flip(Path(f"d1/databases/{db}/1.db"), 3)
@@ -393,7 +391,7 @@ async def test_a_log_of_its_own_is_set_aside(tmp_path: Path, monkeypatch: Patch)
     monkeypatch.setattr("trioraft.WalStorage", trioraft.FileStorage)
     async with cluster(tmp_path, monkeypatch, "kv") as site:
         kv = site.ids["kv"]
-        await site.stop([VICTIM])
+        await site.stop([VICTIM], crash=True)
         corrupt = corrupt_batch(kv, header=True, log=f"d1/group-{kv}/wal")
         await site.start([VICTIM])
         await repaired(site, "kv")
@@ -432,7 +430,7 @@ async def test_a_numbered_group_is_rebuilt_on_request(
         assert (ran.code, "restart the node" in ran.out) == (
             (0, False) if has_factory else (1, True)
         )
-        await site.stop([VICTIM])
+        await site.stop([VICTIM], crash=True)
         await site.start([VICTIM])
         await add_numbered(site, VICTIM)  # the application does not know of the repair
         await repaired(site)

@@ -28,8 +28,6 @@ from trioraft._types import DIRECTORY, NOTHING
 from trioraft.storage import _cleaner
 from trioraft.transport import Caller
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
-
 Patch = pytest.MonkeyPatch
 
 FIRST = Path("d1/wal/00000001.wal")
@@ -42,7 +40,7 @@ async def is_sound(site: Site, corrupt: bytes | None, *names: str) -> None:
     await site.create("later", len(site.up))
     await site.settle()
     before = {name: members(site, site.ids[name], VICTIM) for name in (*names, "later")}
-    await site.stop([VICTIM])
+    await site.stop([VICTIM], crash=True)
     assert (await site.run("fsck d1")).code == 0
     await site.start([VICTIM])
     await repaired(site, *before)
@@ -58,7 +56,7 @@ async def stays(site: Site, corrupt: bytes, *facts: str) -> None:
 
 async def test_a_corrupt_batch_costs_only_its_groups(tmp_path: Path, monkeypatch: Patch) -> None:
     async with cluster(tmp_path, monkeypatch, "kv", "other") as site:
-        await site.stop([VICTIM])
+        await site.stop([VICTIM], crash=True)
         corrupt = corrupt_batch(site.ids["kv"])
         await site.start([VICTIM])
         await is_sound(site, corrupt, "kv", "other")
@@ -74,7 +72,7 @@ async def test_corruption_that_could_hide_any_group_costs_all(
     async with cluster(tmp_path, monkeypatch, "kv", "other", "deleted") as site:
         await site.any().delete_group("deleted")
         await site.settle()
-        await site.stop([VICTIM])
+        await site.stop([VICTIM], crash=True)
         corrupt = corrupt_batch(site.ids["kv"], header=True) if fault == "header" else None
         if fault == "missing":
             shutil.rmtree("d1/wal")
@@ -89,7 +87,7 @@ async def test_clients_pass_over_a_node_with_a_corrupt_log(
     tmp_path: Path, monkeypatch: Patch, header: bool
 ) -> None:
     async with cluster(tmp_path, monkeypatch, "kv", auto_repair=False) as site:
-        await site.stop([VICTIM])
+        await site.stop([VICTIM], crash=True)
         corrupt_batch(site.ids["kv"], header=header)
         await site.start([VICTIM])
         for method, rest in (("object", []), ("read", [b"", "stale"])):
@@ -110,7 +108,7 @@ async def test_the_status_names_the_group_that_keeps_the_log(
         await site.create("solo", 1)
         await site.create("kv", 3)
         assert (await site.any().find_group("solo")).nodes == (VICTIM,)
-        await site.stop([VICTIM])
+        await site.stop([VICTIM], crash=True)
         corrupt = corrupt_batch(site.ids["kv"], header=True)
         await site.start([VICTIM])
         await stays(site, corrupt, "group 'solo'")
@@ -132,7 +130,7 @@ async def test_a_deleted_group_does_not_keep_the_log(
         await site.settle()
         await site.create("kv", 3)
         await site.settle()
-        await site.stop([VICTIM])
+        await site.stop([VICTIM], crash=True)
         if place == "after its tombstone":
             corrupt = corrupt_batch(site.ids["kv"], header=True)
         else:
@@ -154,7 +152,7 @@ async def test_the_last_copy_of_a_group_that_has_shrunk_can_be_abandoned(
         await site.any().rebalance()
         await site.settle()
         assert (await site.any().find_group("solo")).nodes == (VICTIM,)
-        await site.stop([VICTIM])
+        await site.stop([VICTIM], crash=True)
         corrupt = corrupt_batch(site.ids["kv"], header=True)
         await site.start([VICTIM])
         await stays(site, corrupt, "group 'solo'")
@@ -170,13 +168,13 @@ async def test_a_numbered_group_without_a_local_trace_keeps_the_log(
     opener = partial(trioraft.open_manager, machine_factory=lambda _: Journal())
     monkeypatch.setattr("trioraft.open_manager", opener)
     async with cluster(tmp_path, monkeypatch, "kv") as site:
-        await site.stop([VICTIM])
+        await site.stop([VICTIM], crash=True)
         older = FIRST.read_bytes()
         await site.start([VICTIM])
         for node_id in site.up:
             await site.up[node_id].add_group(7, members=[1, 2, 3])
         await site.up[2].get_group(7).machine.add(5)
-        await site.stop([VICTIM])
+        await site.stop([VICTIM], crash=True)
         shutil.rmtree("d1/group-7", ignore_errors=True)
         FIRST.write_bytes(older)
         await site.start([VICTIM])
@@ -192,7 +190,7 @@ async def test_the_log_stays_while_a_peer_cannot_be_asked(
     tmp_path: Path, monkeypatch: Patch
 ) -> None:
     async with cluster(tmp_path, monkeypatch, "kv", count=4) as site:
-        await site.stop([VICTIM, 4])
+        await site.stop([VICTIM, 4], crash=True)
         corrupt = corrupt_batch(site.ids["kv"], header=True)
         await site.start([VICTIM])
         await stays(site, corrupt, "node 4", "no new groups")
@@ -205,7 +203,7 @@ async def test_a_restart_resumes_the_move_of_the_log(
     tmp_path: Path, monkeypatch: Patch, moved: int
 ) -> None:
     async with cluster(tmp_path, monkeypatch, "kv") as site:
-        await site.stop([VICTIM])
+        await site.stop([VICTIM], crash=True)
         corrupt, reached, move = corrupt_batch(site.ids["kv"], header=True), [], _cleaner.move_file
 
         async def hang(*arguments: Any) -> None:
@@ -219,7 +217,7 @@ async def test_a_restart_resumes_the_move_of_the_log(
             await site.start([VICTIM])
             await until(lambda: len(reached) > moved)
             await site.write("kv")
-            await site.stop([VICTIM])
+            await site.stop([VICTIM], crash=True)
         await site.start([VICTIM])
         await is_sound(site, corrupt, "kv")
         assert Path("d1/set-aside/wal/00000002.wal").exists()

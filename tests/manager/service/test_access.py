@@ -62,6 +62,7 @@ async def two_nodes(mint: Mint) -> AsyncIterator[tuple[Any, Any]]:
             yield first, second
 
 
+@pytest.mark.real
 async def test_nodes_and_restricted_clients_open_groups_by_name(tmp_path: Path) -> None:
     mint = Mint(tmp_path)
     async with two_nodes(mint) as (first, second):
@@ -106,9 +107,7 @@ async def test_nodes_and_restricted_clients_open_groups_by_name(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("has_quorum", [True, False])
-async def test_a_forbidden_group_looks_like_one_that_does_not_exist(
-    virtual_time: None, has_quorum: bool
-) -> None:
+async def test_a_forbidden_group_looks_like_one_that_does_not_exist(has_quorum: bool) -> None:
     async with placing(3) as cluster:
         manager = cluster.nodes[1].up
         for name in "mine", "secret":
@@ -143,6 +142,7 @@ async def test_a_forbidden_group_looks_like_one_that_does_not_exist(
                     assert "Jobs" not in one
 
 
+@pytest.mark.real
 async def test_connect_takes_its_defaults_from_the_environment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -161,6 +161,7 @@ async def test_connect_takes_its_defaults_from_the_environment(
                 pass
 
 
+@pytest.mark.real
 def test_blocking_and_asyncio_code_open_a_group_on_another_node() -> None:
     with trioraft.blocking.open_manager(**node(1)) as first:
         first.create_group("mine", Counter, replicas=1)

@@ -54,7 +54,7 @@ def connect(monkeypatch: pytest.MonkeyPatch) -> Connect:
     return connect_to
 
 
-async def test_a_node_reports_its_status_and_groups(virtual_time: None, connect: Connect) -> None:
+async def test_a_node_reports_its_status_and_groups(connect: Connect) -> None:
     with trio.fail_after(60):
         async with running_cluster(groups=30) as cluster:
             for group_id in cluster.group_ids:
@@ -70,9 +70,7 @@ async def test_a_node_reports_its_status_and_groups(virtual_time: None, connect:
                 assert [member["node"] for member in group["members"]] == [1, 2, 3]
 
 
-async def test_a_follower_forwards_admin_requests_to_the_leader(
-    virtual_time: None, connect: Connect
-) -> None:
+async def test_a_follower_forwards_admin_requests_to_the_leader(connect: Connect) -> None:
     with trio.fail_after(120):
         async with running_cluster(nodes=4, members=(1, 2, 3)) as cluster:
             leader = (await cluster.leader()).node_id
@@ -103,7 +101,7 @@ async def test_a_follower_forwards_admin_requests_to_the_leader(
                 assert (await connection.call("snapshot", 1))[0] >= applied
 
 
-async def test_bad_requests_raise_descriptive_errors(virtual_time: None, connect: Connect) -> None:
+async def test_bad_requests_raise_descriptive_errors(connect: Connect) -> None:
     with trio.fail_after(60):
         async with running_cluster(groups=12) as cluster, connect(cluster, 1) as connection:
             for method in "group", "transfer":

@@ -155,6 +155,7 @@ def test_the_checker_agrees_with_brute_force(history: Case) -> None:
         check(writes, order, reads)
 
 
+@pytest.mark.real
 def test_thousands_of_calls_are_checked_quickly() -> None:
     calls = [Placeable(place, 4 * place, 4 * place + 5, [2 * place]) for place in range(1, 5001)]
     calls += [

@@ -114,6 +114,7 @@ def test_each_fault_alone_is_survived(kind: str) -> None:
     ).run()
 
 
+@pytest.mark.real
 def test_the_command_runs_many_seeds_and_prints_medians(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "3", "--jobs", "1", "--operations", "20"]) == 0
     printed = capsys.readouterr().out

@@ -24,7 +24,7 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.clocks import repeatable
+from tests.clocks import repeatable, without_gc
 from tests.tools.batches import counting_batches
 from trioraft.client import connect_node
 from trioraft.manager import why_not_ready
@@ -188,6 +188,7 @@ def confined(network: MemoryNetwork, seed: int) -> Iterator[None]:
         stack.callback(logger.setLevel, logger.level)
         logger.setLevel(logging.INFO)
         gc.collect()
+        stack.enter_context(without_gc())
         stack.enter_context(repeatable(seed))
         _replace({connect_node: connect}, _own_modules())
         # Look again at the end: a module that is imported meanwhile gets the replacement too.

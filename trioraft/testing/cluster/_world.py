@@ -14,8 +14,9 @@ import threading
 import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
+from functools import lru_cache
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any, Final, cast
 
@@ -103,47 +104,93 @@ def virtual_world(seed: int) -> Iterator[RunQueue]:
     runner.clock = mock = trio.testing.MockClock()
     mock.jump(clock.current_time())  # keeps enclosing deadlines valid
     mock.autojump_threshold = 0
-    shared = _clocks(mock) | {
-        trio.to_thread.run_sync: _run_in_thread,
-        trio.from_thread.run: _call_back,
-    }
-    # NB: only the library gets the CPU clock. Other threads would draw from it at random moments.
-    own = shared | {time.perf_counter: _cpu_clock(mock, random.Random(f"{seed}/work"))}
-    originals = {new: old for old, new in (*shared.items(), *own.items())}
-    # The module of `trio.Path` has its own reference to `run_sync`.
-    others = [time, trio.to_thread, trio.from_thread, sys.modules["trio._path"]]
-    _replace(shared, others)
-    _replace(own, _own_modules())
     order = trio_run._r, trio_run._ALLOW_DETERMINISTIC_SCHEDULING
     trio_run._r = random.Random(seed)
     trio_run._ALLOW_DETERMINISTIC_SCHEDULING = True  # type: ignore[misc]  # as Hypothesis does
     try:
-        yield run_queue
+        with virtual_clocks(mock, seed):
+            yield run_queue
     finally:
         trio_run._r, trio_run._ALLOW_DETERMINISTIC_SCHEDULING = order  # type: ignore[misc]  # as above
-        # This includes modules that were first imported inside the block.
-        _replace(originals, [*others, *_own_modules()])
         runner.clock, runner.clock_autojump_threshold = clock, threshold
         runner.runq = before
         before.clear()
         before.extend(run_queue)
 
 
-def _clocks(clock: trio.abc.Clock) -> dict[Any, Any]:
-    """Return replacements for the clock functions of the `time` module. No two are the same object,
-    so that each can be mapped back.
+# --- clocks ---------------------------------------------------------------------------------------
+
+_perf_counter: Final = time.perf_counter
+
+_worlds: Final[list[dict[str, Callable[..., float]]]] = []
+"""The clock functions of each active `virtual_clocks` block, by name. The innermost is last."""
+
+
+@contextmanager
+def virtual_clocks(clock: trio.testing.MockClock, seed: int) -> Iterator[None]:
+    """Make the `time` module follow `clock`, and serialize Trio's worker threads. This is the part
+    of `virtual_world` that needs no event loop. Blocks may be nested.
     """
+    clock._real_clock = _perf_counter  # if it was created in another block, it would read itself
+    world = _clocks(clock) | {"cpu": _cpu_clock(clock, random.Random(f"{seed}/work"))}
+    with nullcontext() if _worlds else _patched():
+        _worlds.append(world)
+        try:
+            yield
+        finally:
+            _worlds.remove(world)
+
+
+@contextmanager
+def _patched() -> Iterator[None]:
+    shared: dict[Any, Any] = {getattr(time, name): new for name, new in _READERS.items()}
+    shared |= {trio.to_thread.run_sync: _run_in_thread, trio.from_thread.run: _call_back}
+    # NB: only the library gets the CPU clock. Other threads would draw from it at random moments.
+    own = shared | {time.perf_counter: _read_cpu_clock}
+    originals = {new: old for old, new in (*shared.items(), *own.items())}
+    # The module of `trio.Path` has its own reference to `run_sync`.
+    others = [time, trio.to_thread, trio.from_thread, sys.modules["trio._path"]]
+    _replace(shared, others)
+    _replace(own, _clock_importers(len(sys.modules)))
+    try:
+        yield
+    finally:
+        # This includes modules that were first imported inside the block.
+        _replace(originals, [*others, *_clock_importers(len(sys.modules))])
+
+
+def _clocks(clock: trio.abc.Clock) -> dict[str, Callable[..., float]]:
+    """Return the clock functions of the `time` module, as they follow from `clock`."""
 
     def wall() -> float:
         return EPOCH + clock.current_time() + wall_clock_skew.get()
 
-    clocks: dict[Any, Any] = {time.time: wall, time.time_ns: lambda: int(wall() * 1e9)}
+    clocks: dict[str, Callable[..., float]] = {"time": wall, "time_ns": lambda: int(wall() * 1e9)}
     for name in ("monotonic", "perf_counter", "thread_time"):
-        clocks[getattr(time, name)] = lambda: float(clock.current_time())
-        clocks[getattr(time, f"{name}_ns")] = lambda: int(clock.current_time() * 1e9)
+        clocks[name] = lambda: float(clock.current_time())
+        clocks[f"{name}_ns"] = lambda: int(clock.current_time() * 1e9)
     if hasattr(time, "clock_gettime"):  # not on Windows
-        clocks[time.clock_gettime] = lambda _: clock.current_time()
+        clocks["clock_gettime"] = lambda _: clock.current_time()
     return clocks
+
+
+def _reader(name: str, real: Callable[..., float]) -> Callable[..., float]:
+    """Return a function that reads a clock of the innermost world. A default argument or an import
+    may keep it beyond the last world, and it then reads the real clock.
+    """
+
+    def read(*arguments: int) -> float:
+        innermost = _worlds[-1:]  # NB: a copy, because another thread may empty the list
+        function: Callable[..., float] = innermost[0][name] if innermost else real
+        return function(*arguments)
+
+    return read
+
+
+_READERS: Final = {
+    name: _reader(name, getattr(time, name)) for name in _clocks(trio.testing.MockClock())
+}
+_read_cpu_clock: Final = _reader("cpu", _perf_counter)
 
 
 def _cpu_clock(clock: trio.abc.Clock, rng: random.Random) -> Callable[[], float]:
@@ -167,6 +214,18 @@ def _own_modules() -> list[ModuleType]:
     """Return the library's modules, except this one, which must keep its replacements."""
     modules = list(sys.modules.items())
     return [module for name, module in modules if name.startswith("trioraft.") and name != __name__]
+
+
+@lru_cache(maxsize=1)
+def _clock_importers(_module_count: int) -> list[ModuleType]:
+    """Return the library's modules that import a clock function by its name. The search takes
+    longer than most tests, so it is repeated only after an import.
+    """
+    return [
+        module
+        for module in _own_modules()
+        if any(callable(vars(module).get(name)) for name in vars(module).keys() & _READERS.keys())
+    ]
 
 
 def _replace(functions: dict[Any, Any], modules: list[ModuleType]) -> list[tuple[Any, str, Any]]:
