@@ -8,7 +8,13 @@ from collections.abc import Iterator
 
 import pytest
 
-pytest_plugins = ["tests.clocks", "tests.crashes", "tests.limits", "tests.seeds", "tests.selection"]
+pytest_plugins = [
+    "tests.support.plugins.clocks",
+    "tests.support.plugins.crashes",
+    "tests.support.plugins.limits",
+    "tests.support.plugins.seeds",
+    "tests.support.plugins.selection",
+]
 
 # Temporary directories may be on tmpfs, which nodes would warn about.
 os.environ["TRIORAFT_ALLOW_TMPFS"] = "1"

@@ -13,7 +13,7 @@ import trio
 
 import trioraft
 import trioraft.blocking
-from tests.real_node import node
+from tests.support.real_node import node
 from trioraft.core import Durable, Outline
 from trioraft.objects import Counter
 

@@ -4,9 +4,9 @@ import ssl
 
 import pytest
 
-from tests.certificates import Mint
-from tests.exchange.kit import Account, Group, encode
-from tests.serve.kit import MINIMAL
+from tests.support.certificates import Mint
+from tests.support.exchange.kit import Account, Group, encode
+from tests.support.serve.kit import MINIMAL
 from trioraft import ConfigError, ResultError, SnapshotError, WireError, _discovery
 from trioraft.cli import _client, _pem, _s3
 from trioraft.cli._dev import _plan

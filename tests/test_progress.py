@@ -1,4 +1,4 @@
-"""The waits of `tests.progress` end when processes are idle, and last while they work."""
+"""The waits of `tests.support.progress` end when processes are idle, and last while they work."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import sys
 import pytest
 import trio
 
-from tests import progress
+from tests.support import progress
 
 pytestmark = pytest.mark.real
 

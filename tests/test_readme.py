@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.dev_cluster import open_terminal
-from tests.guides.reader import Reader
+from tests.support.dev_cluster import open_terminal
+from tests.support.guides.reader import Reader
 
 ROOT = Path(__file__).parent.parent
 README = (ROOT / "README.md").read_text()

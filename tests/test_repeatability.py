@@ -16,9 +16,9 @@ import trio
 import trio.testing
 
 import trioraft
-from tests import progress
-from tests.clocks import virtual
-from tests.manager.cluster import running_cluster
+from tests.support import progress
+from tests.support.manager.cluster import running_cluster
+from tests.support.plugins.clocks import virtual
 from trioraft import GroupConfig
 from trioraft.objects import Lock
 from trioraft.testing.cluster._world import EPOCH, virtual_world

@@ -11,9 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.dev_cluster import Terminal, open_terminal
 from trioraft.cli._main import _parser
-
-from .dev_cluster import Terminal, open_terminal
 
 processes = pytest.mark.processes
 

@@ -7,11 +7,10 @@ import pytest
 import trio
 
 import trioraft
+from tests.support.atomic.kit import Account, Order, two_nodes
 from trioraft import ConditionFailedError, step
 from trioraft.objects import Map, Queue, Set, ShardedMap
 from trioraft.replicated import make_stub
-
-from .kit import Account, Order, two_nodes
 
 TEA = Order(Decimal("2.50"))
 

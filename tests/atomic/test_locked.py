@@ -6,12 +6,11 @@ import pytest
 import trio
 
 import trioraft
-from tests.manager.cluster import eventually
+from tests.support.atomic.kit import Account, Overdrawn, two_nodes
+from tests.support.manager.cluster import eventually
 from trioraft import step
 from trioraft.objects import Map
 from trioraft.replicated import call_by_name
-
-from .kit import Account, Overdrawn, two_nodes
 
 
 @pytest.mark.parametrize("caller", ["client", "member", "other node"])

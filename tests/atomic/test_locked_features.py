@@ -6,9 +6,11 @@ import pytest
 import trio
 
 import trioraft
-from tests.client.kit import connect
-from tests.clocks import Gate
-from tests.manager.cluster import eventually
+from tests.support.atomic.kit import Account, Order, two_nodes
+from tests.support.atomic.prepared import hold, lock_of, pair, prepared, results, still_wait
+from tests.support.client.kit import connect
+from tests.support.manager.cluster import eventually
+from tests.support.plugins.clocks import Gate
 from trioraft import command, query, step
 from trioraft.group import driver_of
 from trioraft.group._pending import transaction_id
@@ -26,8 +28,6 @@ from trioraft.objects import (
 from trioraft.objects._watch import LEADER_TIMEOUT, Watch
 from trioraft.replicated import Call, calls_of, lock_in
 
-from .kit import Account, Order, two_nodes
-from .prepared import hold, lock_of, pair, prepared, results, still_wait
 from .test_locked import Wallet
 
 CALLERS = pytest.mark.parametrize("caller", ["client", "member"])

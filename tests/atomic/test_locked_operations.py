@@ -9,11 +9,13 @@ import trio
 
 import trioraft
 from tests.cli import test_consistent_cut as cut
-from tests.cli.kit import Ran
-from tests.client.kit import connect
 from tests.exchange.test_courier import SLOW_BEAT
-from tests.manager.cluster import address_of, eventually, running_cluster
-from tests.tools.lifecycle.in_process import run_command, separate_outputs
+from tests.support.atomic.kit import Account, Order, Overdrawn, World, two_nodes
+from tests.support.atomic.prepared import hold, lock_of, pair, prepared, results, still_wait
+from tests.support.cli.in_process import run_command, separate_outputs
+from tests.support.cli.kit import Ran
+from tests.support.client.kit import connect
+from tests.support.manager.cluster import address_of, eventually, running_cluster
 from trioraft import command, query, step
 from trioraft.cli import _connect
 from trioraft.group import _divergence, driver_of
@@ -22,8 +24,6 @@ from trioraft.manager._draining import DRAIN_TIMEOUT
 from trioraft.objects import Map
 from trioraft.replicated import calls_of
 
-from .kit import Account, Order, Overdrawn, World, two_nodes
-from .prepared import hold, lock_of, pair, prepared, results, still_wait
 from .test_locked import Wallet
 from .test_locked_features import deposit, put
 

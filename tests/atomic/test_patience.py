@@ -6,17 +6,16 @@ import pytest
 import trio
 
 import trioraft
-from tests.client.kit import connect
-from tests.exchange.kit import Account as StandIn, Group
 from tests.exchange.test_courier import replica_of
-from tests.manager.cluster import eventually
 from tests.manager.placement.test_placement import placing
+from tests.support.atomic.kit import Account, two_nodes
+from tests.support.client.kit import connect
+from tests.support.exchange.kit import Account as StandIn, Group
+from tests.support.manager.cluster import eventually
 from trioraft import NotLeaderError, OutcomeUnknownError, step
 from trioraft.client._group import RemoteGroup
 from trioraft.objects import Lock, Map, Queue
 from trioraft.replicated import call_by_name, calls_of
-
-from .kit import Account, two_nodes
 
 KEY = 0xABC
 

@@ -4,15 +4,14 @@ import pytest
 import trio
 
 import trioraft
-from tests.client.kit import connect
-from tests.manager.cluster import eventually, running_cluster
+from tests.support.atomic.kit import Account, World, two_nodes
+from tests.support.client.kit import connect
+from tests.support.manager.cluster import eventually, running_cluster
 from trioraft import step
 from trioraft.client._group import RemoteGroup
 from trioraft.group import driver_of
 from trioraft.replicated import _replica, calls_of
 from trioraft.replicated.exchange import _handover, _transactions
-
-from .kit import Account, World, two_nodes
 
 SIZE = 1000
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.support.atomic.kit import Account, two_nodes
 from trioraft import NotAllowedError, Rights, VersionError, step
 from trioraft.manager import DIRECTORY
 from trioraft.manager.service import NodeService
@@ -9,8 +10,6 @@ from trioraft.replicated import QUERY_STEP, Call, CallCodec, open_answer
 from trioraft.sessions._session_table import encode_call, encode_open
 from trioraft.transport import Caller
 from trioraft.wire import RequestKind, decode_value, encode_value
-
-from .kit import Account, two_nodes
 
 CLIENTS = {
     "all": Rights({"command", "query"}),

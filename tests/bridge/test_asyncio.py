@@ -12,12 +12,11 @@ from typing import Any
 import pytest
 
 import trioraft
+from tests.support.bridge.things import Lost, Things
 from trioraft import OutcomeUnknownError, TransportError
 from trioraft.bridge import _asyncio, open_on_asyncio
 from trioraft.bridge._asyncio import AsyncioGateway
 from trioraft.bridge._thread import Bridge
-
-from .things import Lost, Things
 
 pytestmark = pytest.mark.real
 

@@ -6,7 +6,8 @@ import signal
 
 import pytest
 
-from .deployed import open_site
+from tests.support.bridge.deployed import open_site
+
 from .test_sigterm import NODE
 
 pytestmark = pytest.mark.processes

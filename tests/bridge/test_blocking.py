@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
+from tests.support.bridge.things import Lost, Things
 from trioraft import OutcomeUnknownError, TransportError
 from trioraft.blocking import Blocking
 from trioraft.bridge import Portal
 from trioraft.objects import Counter
 
 from .test_thread import until
-from .things import Lost, Things
 
 pytestmark = pytest.mark.real
 

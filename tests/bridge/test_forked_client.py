@@ -11,10 +11,9 @@ from typing import Any
 import pytest
 
 import trioraft
-from tests.children import fork
+from tests.support.bridge.deployed import Site, open_site
+from tests.support.children import fork
 from trioraft.objects import Counter, Lock, Map, ShardedMap
-
-from .deployed import Site, open_site
 
 pytestmark = [
     pytest.mark.processes,

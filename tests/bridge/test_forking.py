@@ -14,9 +14,9 @@ import pytest
 import trio
 
 import trioraft
-from tests import progress
-from tests.children import fork
-from tests.real_node import node
+from tests.support import progress
+from tests.support.children import fork
+from tests.support.real_node import node
 
 pytestmark = pytest.mark.processes
 
@@ -71,7 +71,7 @@ def test_a_child_keeps_the_programs_handler_and_gets_no_wakeup_fd(
 
 CHILD_EXITS = """
 import asyncio, os, sys, warnings, trioraft
-from tests.real_node import node
+from tests.support.real_node import node
 from trioraft.objects import Counter
 warnings.simplefilter("ignore", DeprecationWarning)
 style, directory = sys.argv[1:]

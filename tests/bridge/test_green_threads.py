@@ -8,9 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 import trioraft
+from tests.support.bridge.things import Things
 from trioraft.blocking import Portal
-
-from .things import Things
 
 
 def pretend(monkeypatch: pytest.MonkeyPatch, module: str, patched: str) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import trioraft.blocking
-from tests import progress
+from tests.support import progress
 from trioraft import (
     CommandFailedError,
     ConfigError,

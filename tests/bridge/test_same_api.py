@@ -20,10 +20,9 @@ import trio
 
 import trioraft
 import trioraft.objects
+from tests.support.bridge import walk
 from trioraft.bridge._remote import Remote
 from trioraft.replicated import Method
-
-from . import walk
 
 pytestmark = pytest.mark.real
 
@@ -258,7 +257,7 @@ def test_every_operation_works(name, tmp_path):
     missing = sorted(required(recorder.returned) - recorder.used)
     assert not missing, (
         f"not called in {name} mode: {', '.join(missing)}. Add a line that calls each to"
-        " tests/bridge/walk.py, or list it in NOT_OPERATIONS here if programs do not call it"
+        " tests/support/bridge/walk.py, or list it in NOT_OPERATIONS here if programs do not call it"
     )
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from .deployed import Site, open_site
+from tests.support.bridge.deployed import Site, open_site
 
 pytestmark = pytest.mark.processes
 

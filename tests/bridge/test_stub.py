@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.real_node import node
+from tests.support.real_node import node
 from tests.tools import blocking_stub
 from trioraft import blocking
 from trioraft.objects import Map

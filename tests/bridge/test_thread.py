@@ -17,12 +17,11 @@ from typing import Any
 import pytest
 import trio
 
-from tests import progress
+from tests.support import progress
+from tests.support.children import fork
 from trioraft import BusyError, OutcomeUnknownError, _fairness
 from trioraft.bridge import _thread
 from trioraft.bridge._thread import Bridge, Result
-
-from ..children import fork
 
 pytestmark = pytest.mark.real
 

@@ -9,12 +9,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import trioraft
+from tests.support.bridge.things import Things
 from trioraft.blocking import timeout
 from trioraft.bridge import Portal
 from trioraft.objects import Map, ShardedMap
 
 from .test_node import node
-from .things import Things
 
 pytestmark = pytest.mark.real
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import trioraft.blocking
-from tests.real_node import node
+from tests.support.real_node import node
 from tests.testing.test_typed_values import Item, Order, Shop, an_order
 from trioraft import WireError
 from trioraft.objects import Map, Queue

@@ -10,11 +10,11 @@ import attrs
 import pytest
 
 import trioraft
+from tests.support.bridge.things import Customer, Mailing, Order, State
 from trioraft.bridge import Portal, open_on_asyncio
 from trioraft.objects import Counter, Map, ShardedMap
 
 from .test_node import node
-from .things import Customer, Mailing, Order, State
 
 pytestmark = pytest.mark.real
 

@@ -9,8 +9,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.cli.kit import run
-from tests.real_node import node
+from tests.support.cli.kit import run
+from tests.support.real_node import node
 from trioraft.cli._main import _parser
 from trioraft.objects import Counter
 

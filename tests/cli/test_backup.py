@@ -15,7 +15,7 @@ import pytest
 import trio
 
 import trioraft
-from tests.cli.kit import run, state_of
+from tests.support.cli.kit import run, state_of
 from trioraft import Replicated, StorageConfig, WalStorage, command, query
 from trioraft._errors import TransportError
 from trioraft.cli._backup import back_up

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from tests.cli.kit import run
+from tests.support.cli.kit import run
 from trioraft import TlsConfig
 from trioraft.transport import Credentials
 

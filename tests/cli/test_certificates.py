@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from tests import progress
-from tests.cli.kit import run
+from tests.support import progress
+from tests.support.cli.kit import run
 from trioraft import TlsConfig
 from trioraft.transport import Credentials, PeerName
 

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 import trioraft
-from tests.cli.kit import run
+from tests.support.cli.kit import run
 from trioraft.cli._backup import back_up, make_cluster, read_contents
 from trioraft.cli._output import RefusedError
 from trioraft.client import connect_node

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests import progress
-from tests.cli.kit import (
+from tests.support import progress
+from tests.support.cli.kit import (
     G1,
     G2,
     G3,
@@ -27,7 +27,7 @@ from tests.cli.kit import (
     run,
     state_of,
 )
-from tests.storage.kit import entries, hold
+from tests.support.storage.kit import entries, hold
 from trioraft._types import EntryId
 from trioraft.core import Configuration, Entry, EntryKind, encode_configuration
 from trioraft.storage import EVERY_NUMBER, FileStorage, MultiRaftStorage, StorageConfig, WalStorage

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import trio
 
-from tests.cli.kit import G1, Ran, live, made_of, make_node, run
-from tests.storage.kit import entries
+from tests.support.cli.kit import G1, Ran, live, made_of, make_node, run
+from tests.support.storage.kit import entries
 from trioraft._types import EntryId, Member
 from trioraft.core import Configuration
 from trioraft.storage import FileStorage, GroupRecord, MultiRaftStorage, StorageConfig, WalStorage

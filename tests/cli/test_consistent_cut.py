@@ -13,9 +13,9 @@ import pytest
 import trio
 
 import trioraft
-from tests.cli.kit import Ran
 from tests.cli.test_cluster_backup import Nodes, restored, running
-from tests.tools.lifecycle.in_process import run_command, separate_outputs
+from tests.support.cli.in_process import run_command, separate_outputs
+from tests.support.cli.kit import Ran
 from trioraft import command, query, step
 from trioraft.cli._backup import _cut, make_cluster, read_contents
 from trioraft.cli._backup._copier import Copier

@@ -5,10 +5,9 @@ import asyncio
 import pytest
 
 import trioraft
-from tests.dev_cluster import open_terminal
-from tests.progress import until
-
-from .kit import run
+from tests.support.cli.kit import run
+from tests.support.dev_cluster import open_terminal
+from tests.support.progress import until
 
 pytestmark = pytest.mark.processes
 

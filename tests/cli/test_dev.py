@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from examples.launcher.ports import free_ports
-from tests import progress
-from tests.dev_cluster import ROOT, open_terminal
-from tests.progress import until
+from tests.support import progress
+from tests.support.dev_cluster import ROOT, open_terminal
+from tests.support.progress import until
 from trioraft._discovery import DevCluster, announce, discover
 from trioraft.cli import main
 from trioraft.cli._dev import _plan

@@ -6,10 +6,9 @@ import json
 
 import pytest
 
+from tests.support.cli.kit import run
 from trioraft.cli._main import _parser
 from trioraft.cli._process_group import StartError
-
-from .kit import run
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.cli.kit import run
-from tests.real_node import node
+from tests.support.cli.kit import run
+from tests.support.real_node import node
 from trioraft.cli._output import finish, table
 from trioraft.cli._status import Screen
 from trioraft.observe._escaping import LOGGERS

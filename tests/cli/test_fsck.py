@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import trio
 
-from tests.cli.kit import (
+from tests.support.cli.kit import (
     G1,
     THREE,
     Storage,
@@ -27,7 +27,7 @@ from tests.cli.kit import (
     state_of,
     take_snapshot,
 )
-from tests.storage.kit import entries
+from tests.support.storage.kit import entries
 from trioraft._errors import StorageError
 from trioraft._types import NOTHING, EntryId
 from trioraft.core import Compaction, Configuration, HardState

@@ -9,11 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.cli.kit import made_of, make_node, run, state_of
+from tests.support.cli.shell_kit import three_nodes
 from trioraft.cli._main import _parser
 from trioraft.manager import DIRECTORY
-
-from .kit import made_of, make_node, run, state_of
-from .shell_kit import three_nodes
 
 
 def group_arguments(parser: argparse.ArgumentParser) -> Iterator[tuple[str, argparse.Action]]:

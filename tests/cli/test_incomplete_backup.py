@@ -14,7 +14,7 @@ import pytest
 import trio
 
 import trioraft
-from tests.cli.kit import Ran, run
+from tests.support.cli.kit import Ran, run
 
 pytestmark = pytest.mark.real
 

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.kit import G1, THREE, begin, live, run
-from tests.storage.kit import entries
+from tests.support.cli.kit import G1, THREE, begin, live, run
+from tests.support.storage.kit import entries
 from trioraft import MultiRaftStorage, StorageConfig, WalStorage
 from trioraft._types import EntryId
 from trioraft.core import Compaction

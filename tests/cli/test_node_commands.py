@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests import progress
-from tests.cli.kit import Ran, run
+from tests.support import progress
+from tests.support.cli.kit import Ran, run
 
 ROOT = Path(__file__).parent.parent.parent
 pytestmark = pytest.mark.processes

@@ -10,13 +10,12 @@ import pytest
 import trio
 
 import trioraft
-from tests.manager.cluster import Journal
 from tests.manager.test_code_versions import shop
 from tests.manager.test_strict_groups import New, Old
+from tests.support.cli.kit import run
+from tests.support.manager.cluster import Journal
 from trioraft.cli._arguments import id_or_name, quota_size
 from trioraft.objects import Map
-
-from .kit import run
 
 FAST = trioraft.MultiRaftConfig(heartbeat_interval=0.05, election_timeout=0.5)
 

@@ -11,9 +11,9 @@ import pytest
 import trio
 
 import trioraft
-from tests import progress
+from tests.support import progress
+from tests.support.cli.kit import Ran, run
 
-from .kit import Ran, run
 from .placing_node import Jobs
 
 ROOT = Path(__file__).parents[2]

@@ -5,9 +5,9 @@ from contextlib import AsyncExitStack
 import pytest
 import trio
 
+from tests.support.cli.kit import run
 from trioraft.cli._backup import _commands
 
-from .kit import run
 from .test_object_commands import cli, node
 
 

@@ -15,8 +15,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.cli.kit import G1, G2, THREE, begin, live, made_of, make_node, run, state_of
-from tests.storage.kit import entries
+from tests.support.cli.kit import G1, G2, THREE, begin, live, made_of, make_node, run, state_of
+from tests.support.storage.kit import entries
 from trioraft import Replicated, StorageConfig, WalStorage, command
 from trioraft._types import EntryId
 from trioraft.cli import _output, _recover

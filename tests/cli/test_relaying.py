@@ -8,9 +8,9 @@ import attrs
 import pytest
 import trio
 
-from tests.cli.kit import Ran
 from tests.cli.test_cluster_backup import running
-from tests.tools.lifecycle.in_process import run_command, separate_outputs
+from tests.support.cli.in_process import run_command, separate_outputs
+from tests.support.cli.kit import Ran
 from trioraft.client import connect_node
 from trioraft.manager.service._methods import METHODS
 from trioraft.objects import Counter

@@ -19,9 +19,9 @@ import pytest
 import trio
 
 import trioraft
-from tests import progress
-from tests.cli.faulty_bucket import Bucket, Request, open_bucket
-from tests.cli.kit import Ran, run
+from tests.support import progress
+from tests.support.cli.faulty_bucket import Bucket, Request, open_bucket
+from tests.support.cli.kit import Ran, run
 from trioraft import ConfigError, StorageError
 from trioraft.cli import _s3
 from trioraft.objects import Map

@@ -20,14 +20,14 @@ import pytest
 import trio
 
 import trioraft
-from tests import progress
+from tests.support import progress
+from tests.support.cli.kit import Ran, run
+from tests.support.cli.shell_kit import ROOT, Nodes, three_nodes
 from trioraft.cli import main
 from trioraft.client._group import RemoteGroup
 from trioraft.objects import Map
 from trioraft.wire import RequestKind
 
-from .kit import Ran, run
-from .shell_kit import ROOT, Nodes, three_nodes
 from .shell_nodes import Order
 
 pytestmark = pytest.mark.processes

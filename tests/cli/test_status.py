@@ -8,7 +8,7 @@ from typing import Any, NoReturn, Self
 import pytest
 import trio
 
-from tests.cli.kit import run
+from tests.support.cli.kit import run
 from trioraft import StorageError, TransportError
 from trioraft.cli import _connect, _group, _status
 from trioraft.cli._group import change_text, explain_text, member_lines, transfer_text

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 import trioraft
-from tests.cli.kit import run
+from tests.support.cli.kit import run
 from trioraft import Replicated, StorageConfig, WalStorage, command, query
 from trioraft.objects import ChangesLostError, Election, Lock, Map, Queue, Semaphore
 from trioraft.sessions import encode_level

@@ -8,6 +8,8 @@ import pytest
 import trio
 
 import trioraft
+from tests.support.client.kit import connect
+from tests.support.manager.cluster import Cluster, eventually, running_cluster
 from trioraft import (
     AppliedEntry,
     BusyError,
@@ -30,9 +32,6 @@ from trioraft.manager.service import NodeService
 from trioraft.objects import Call, CallCodec
 from trioraft.transport import Caller
 from trioraft.wire import Ask, RequestKind
-
-from ..manager.cluster import Cluster, eventually, running_cluster
-from .kit import connect
 
 
 class Empty(Exception):

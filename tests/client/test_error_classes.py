@@ -9,6 +9,9 @@ import pytest
 import trio
 
 import trioraft
+from tests.support.client.kit import connect
+from tests.support.manager.cluster import running_cluster
+from tests.support.replicated.kit import OneLog
 from trioraft import (
     ConfigError,
     MessageFailure,
@@ -37,10 +40,6 @@ from trioraft.wire import (
     decode_value,
     encode_call,
 )
-
-from ..manager.cluster import running_cluster
-from ..replicated.kit import OneLog
-from .kit import connect
 
 NO_METHOD = "node 2 knows no method 'wait': is its version older than that of the caller?"
 

@@ -6,9 +6,8 @@ import pytest
 import trio
 
 from tests.manager.placement.test_placement import Jobs, placing
+from tests.support.client.kit import connect
 from trioraft.core._replica import order_of
-
-from .kit import connect
 
 
 @pytest.mark.parametrize("use", ["call", "barrier"])  # a backup begins with a barrier on one node

@@ -10,15 +10,14 @@ from decimal import Decimal
 import pytest
 import trio
 
-from tests.manager.cluster import Cluster, address_of
 from tests.manager.placement.test_placement import CALM, placing, settle
+from tests.support.client.kit import Balancer, ClosedError, Till, connect, with_maps
+from tests.support.manager.cluster import Cluster, address_of
 from trioraft import GroupNotFoundError
 from trioraft.client import _proxies
 from trioraft.client._group import RemoteGroup
 from trioraft.manager.service._methods import METHODS, Method
 from trioraft.objects import Map
-
-from .kit import Balancer, ClosedError, Till, connect, with_maps
 
 
 async def timed(call):

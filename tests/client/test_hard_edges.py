@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 import trio
 
+from tests.support.client.kit import connect
+from tests.support.manager.cluster import Cluster
 from trioraft import (
     AppliedEntry,
     ConfigError,
@@ -24,8 +26,6 @@ from trioraft.client import connect_node
 from trioraft.group import Waiter, driver_of, encode_open
 from trioraft.wire import RequestKind
 
-from ..manager.cluster import Cluster
-from .kit import connect
 from .test_connect import Tally, replica, running_tallies
 
 

@@ -10,7 +10,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.manager.cluster import Cluster, SimNode, running_cluster
+from tests.support.client.kit import Till, connect
+from tests.support.manager.cluster import Cluster, SimNode, running_cluster
 from trioraft import BusyError, GroupConfig, NotAllowedError, RaftError, Rights
 from trioraft.group import Postponed
 from trioraft.group._queries import QueryRunner
@@ -18,8 +19,6 @@ from trioraft.group._requests import Requests
 from trioraft.manager.service import NodeService
 from trioraft.transport import Caller
 from trioraft.transport._calls import InboundCalls
-
-from .kit import Till, connect
 
 ANYONE = Caller("test", None)
 SHARE = ["share", {"among": 2}]

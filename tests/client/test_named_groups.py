@@ -11,6 +11,7 @@ import trio
 
 import trioraft
 from tests.manager.placement.test_placement import Jobs, placing, settle
+from tests.support.client.kit import connect
 from trioraft import (
     ConfigError,
     GroupNotFoundError,
@@ -21,8 +22,6 @@ from trioraft import (
 from trioraft.client import _cluster, _connection
 from trioraft.manager._parts import NodeParts
 from trioraft.manager.service._methods import METHODS, Method
-
-from .kit import connect
 
 
 async def test_a_client_has_the_operations_of_a_manager(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,10 +6,9 @@ import pytest
 import trio
 
 from tests.manager.placement.test_placement import placing
+from tests.support.client.kit import Balancer, connect, with_maps
 from trioraft import GroupNotFoundError, Reset, TransportError
 from trioraft.objects import Map
-
-from .kit import Balancer, connect, with_maps
 
 
 class Addresses:

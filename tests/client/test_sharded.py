@@ -8,10 +8,9 @@ import pytest
 import trio
 
 from tests.manager.placement.test_placement import placing, settle
+from tests.support.client.kit import Till, connect, with_maps
 from trioraft import ConfigError, GroupExistsError, GroupNotFoundError
 from trioraft.objects import Map, ShardedMap
-
-from .kit import Till, connect, with_maps
 
 
 async def test_clients_and_managers_share_a_sharded_map():

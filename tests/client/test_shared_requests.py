@@ -7,9 +7,10 @@ import pytest
 import trio
 
 import trioraft
-from tests.certificates import Mint
-from tests.manager.cluster import running_cluster
 from tests.replicated.test_batches import Board, gather, running
+from tests.support.certificates import Mint
+from tests.support.client.kit import Balancer, connect
+from tests.support.manager.cluster import running_cluster
 from trioraft import GroupConfig, NotAllowedError, OutcomeUnknownError, RaftError, Rights, step
 from trioraft.client import _connection
 from trioraft.manager.service import NodeService
@@ -18,7 +19,6 @@ from trioraft.replicated import Call, _batches, calls_of
 from trioraft.sessions import Session, decode_batch
 from trioraft.transport import open_stream
 
-from .kit import Balancer, connect
 from .test_sockets import manager
 
 LEASES = GroupConfig(lease_reads=True)

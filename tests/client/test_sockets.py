@@ -11,8 +11,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.certificates import Mint
 from tests.manager.test_clients_with_tls import Note, node
+from tests.support.certificates import Mint
 from trioraft import NotAllowedError, Rights, SessionExpiredError, TransportError
 from trioraft.client import _connection, connect_node
 from trioraft.objects import Map

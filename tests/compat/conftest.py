@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from .shared import checkout, require_history
+from tests.support.compat.shared import checkout, require_history
 
 
 @pytest.fixture(scope="session")

@@ -12,8 +12,8 @@ from uuid import UUID
 
 import pytest
 
-from .releases import ROOT
-from .rolling import Node
+from tests.support.compat.releases import ROOT
+from tests.support.compat.rolling import Node
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 

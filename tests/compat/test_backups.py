@@ -12,12 +12,11 @@ import pytest
 import trio
 
 import trioraft as tr
-from tests import progress
-from tests.cli.kit import run
+from tests.support import progress
+from tests.support.cli.kit import run
+from tests.support.compat.releases import LEVELS, command, environment
 from trioraft.objects import Counter
 from trioraft.wire import BackupGaps, BackupHead, BackupWriter
-
-from .releases import LEVELS, command, environment
 
 pytestmark = pytest.mark.processes
 

@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from .releases import ROOT
-from .rolling import Node
+from tests.support.compat.releases import ROOT
+from tests.support.compat.rolling import Node
+
 from .test_waiting import poll
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.time_limit(300)]

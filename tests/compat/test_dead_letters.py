@@ -11,8 +11,9 @@ from typing import Any
 
 import pytest
 
-from .releases import ROOT
-from .rolling import Node
+from tests.support.compat.releases import ROOT
+from tests.support.compat.rolling import Node
+
 from .test_waiting import poll
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.time_limit(300)]

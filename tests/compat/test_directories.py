@@ -10,9 +10,8 @@ from typing import Any
 
 import pytest
 
-from tests import progress
-
-from .releases import RELEASES, ROOT, environment, run
+from tests.support import progress
+from tests.support.compat.releases import RELEASES, ROOT, environment, run
 
 pytestmark = pytest.mark.processes
 

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
+from tests.support.compat.releases import ROOT
+from tests.support.compat.rolling import Node
 from trioraft._features import FEATURE_LEVEL
 
-from .releases import ROOT
-from .rolling import Node
 from .test_waiting import LEVEL_2, poll
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.time_limit(300)]

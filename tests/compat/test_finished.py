@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from .releases import ROOT, run
+from tests.support.compat.releases import ROOT, run
 
 pytestmark = pytest.mark.processes
 

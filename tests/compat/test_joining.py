@@ -10,12 +10,11 @@ import pytest
 import trio
 
 from examples.launcher.ports import free_ports
-from tests import progress
-from tests.progress import fail_if_stalled
+from tests.support import progress
+from tests.support.compat.releases import RELEASES, environment
+from tests.support.progress import fail_if_stalled
 from trioraft import ConfigError, load_config, open_node
 from trioraft.manager import why_not_ready
-
-from .releases import RELEASES, environment
 
 pytestmark = pytest.mark.processes
 

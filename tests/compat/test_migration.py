@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 
 import trioraft as tr
+from tests.support.compat.releases import run
+from tests.support.compat.shared import build_once
 from trioraft.sessions._session_table import SessionTable, encode_call
 from trioraft.storage import DiskCall, SimulatedDisk, inspect_directory
 from trioraft.storage._legacy._encodings import SessionRecords
 from trioraft.wire import encode_value
 
 from .programs.contents import contents
-from .releases import run
-from .shared import build_once
 
 pytestmark = pytest.mark.processes
 

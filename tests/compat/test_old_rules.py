@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from .releases import ROOT, run
+from tests.support.compat.releases import ROOT, run
 
 pytestmark = pytest.mark.processes
 

@@ -11,12 +11,11 @@ from typing import Any
 import pytest
 import trio
 
-from tests.progress import fail_if_stalled
+from tests.support.compat.releases import LEVELS, ROOT
+from tests.support.compat.rolling import Node
+from tests.support.progress import fail_if_stalled
 from trioraft._features import FEATURE_LEVEL
 from trioraft.manager.placement._directory import ZONES_VERSION
-
-from .releases import LEVELS, ROOT
-from .rolling import Node
 
 ZONES = dict(enumerate("aabc", 1))
 

@@ -11,9 +11,8 @@ from typing import Any
 import pytest
 
 import trioraft as tr
+from tests.support.compat.releases import RELEASES, ROOT, run
 from trioraft.core import Configuration, Durable, Terms
-
-from .releases import RELEASES, ROOT, run
 
 EXCEPTIONS = {
     "b8069af": {

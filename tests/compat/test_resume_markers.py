@@ -4,7 +4,8 @@ import shutil
 
 import pytest
 
-from .releases import ROOT, run
+from tests.support.compat.releases import ROOT, run
+
 from .test_directories import fsck
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from .busy import upgrade_while_busy
-from .releases import LEVELS
-from .rolling import upgrade_under_load
+from tests.support.compat.busy import upgrade_while_busy
+from tests.support.compat.releases import LEVELS
+from tests.support.compat.rolling import upgrade_under_load
 
 
 @pytest.mark.slow

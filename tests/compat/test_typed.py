@@ -8,12 +8,12 @@ from uuid import UUID, uuid4
 import pytest
 
 import trioraft
-from tests.progress import fail_if_stalled
+from tests.support.compat.releases import RELEASES, ROOT, run
+from tests.support.compat.rolling import Node
+from tests.support.progress import fail_if_stalled
 from trioraft.replicated import call_by_name
 
 from .programs.orders import DATABASE
-from .releases import RELEASES, ROOT, run
-from .rolling import Node
 
 LEVEL_1 = "6a3c227"
 """A commit at feature level 1."""

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.progress import fail_if_stalled
+from tests.support.compat.releases import LEVELS, ROOT
+from tests.support.compat.rolling import Node
+from tests.support.progress import fail_if_stalled
 from trioraft._features import FEATURE_LEVEL
 
-from .releases import LEVELS, ROOT
-from .rolling import Node
 from .test_exchange import result, wait_equal
 from .test_waiting import poll
 

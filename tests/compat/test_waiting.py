@@ -11,11 +11,10 @@ from typing import Any
 import pytest
 import trio
 
-from tests.progress import StalledError, fail_if_stalled
+from tests.support.compat.releases import LEVELS, ROOT
+from tests.support.compat.rolling import Node
+from tests.support.progress import StalledError, fail_if_stalled
 from trioraft._features import FEATURE_LEVEL
-
-from .releases import LEVELS, ROOT
-from .rolling import Node
 
 LEVEL_2 = "3693013f"
 """A commit at feature level 2."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.conformance.tables import Case, table
+from tests.support.conformance.tables import Case, table
 from trioraft import SessionExpiredError
 from trioraft.sessions._session_table import Result, SessionTable, encode_call, encode_open
 from trioraft.wire import decode_value, encode_value

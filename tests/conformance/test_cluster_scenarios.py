@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from tests.conformance.logs import entries
-from tests.conformance.network import E, Network
-from tests.conformance.replica import Replica
-from tests.conformance.tables import Case, table
-from tests.core import harness
+from tests.support.conformance.logs import entries
+from tests.support.conformance.network import E, Network
+from tests.support.conformance.replica import Replica
+from tests.support.conformance.tables import Case, table
+from tests.support.core import harness
 from trioraft._errors import BusyError, NotLeaderError, TransferRefusedError
 from trioraft._types import EntryId, Member
 from trioraft.core import (

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.conformance.replica import Replica
-from tests.conformance.tables import Case, table
+from tests.support.conformance.replica import Replica
+from tests.support.conformance.tables import Case, table
 from trioraft._types import NOTHING, EntryId, Member
 from trioraft.core import AppendEntriesReply, Configuration, Heartbeat, PreVote
 from trioraft.core._membership import append_configuration

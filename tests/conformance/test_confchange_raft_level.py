@@ -6,10 +6,10 @@ from typing import Any
 
 import attrs
 
-from tests.conformance.replica import Replica
-from tests.conformance.tables import Case, table
 from tests.conformance.test_confchange_sequences import SETS, target_after
-from tests.core.harness import E, Network, Turns, make_raft
+from tests.support.conformance.replica import Replica
+from tests.support.conformance.tables import Case, table
+from tests.support.core.harness import E, Network, Turns, make_raft
 from trioraft._types import EntryId, Member
 from trioraft.core import (
     AppendEntriesReply,

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from tests.conformance.tables import Case, table
+from tests.support.conformance.tables import Case, table
 from trioraft._errors import ChangeRefusedError
 from trioraft._types import EntryId
 from trioraft.core import Configuration

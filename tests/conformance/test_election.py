@@ -5,9 +5,9 @@ from __future__ import annotations
 import attrs
 import pytest
 
-from tests.conformance.network import Network
-from tests.conformance.replica import Replica
-from tests.conformance.tables import Case, numbered, table
+from tests.support.conformance.network import Network
+from tests.support.conformance.replica import Replica
+from tests.support.conformance.tables import Case, numbered, table
 from trioraft._types import NOTHING, EntryId, Member
 from trioraft.core import PeerDown, PreVote, PreVoteReply, RequestVote, RequestVoteReply, TimePassed
 

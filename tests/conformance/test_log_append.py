@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.conformance.logs import cut, entries, merge, terms
-from tests.conformance.network import Network
-from tests.conformance.replica import Replica
-from tests.conformance.tables import Case, table
+from tests.support.conformance.logs import cut, entries, merge, terms
+from tests.support.conformance.network import Network
+from tests.support.conformance.replica import Replica
+from tests.support.conformance.tables import Case, table
 from trioraft._errors import InvariantError
 from trioraft._types import NOTHING, EntryId
 from trioraft.core import (

@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from tests.conformance.replica import Replica
-from tests.conformance.tables import Case, table
+from tests.support.conformance.replica import Replica
+from tests.support.conformance.tables import Case, table
 from trioraft._errors import ChangeRefusedError, ConfigError
 from trioraft._types import EntryId, Member
 from trioraft.core import (

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.conformance.replica import Replica
-from tests.conformance.tables import Case, table
-from tests.core.harness import make_progress
+from tests.support.conformance.replica import Replica
+from tests.support.conformance.tables import Case, table
+from tests.support.core.harness import make_progress
 from trioraft._errors import InvariantError
 from trioraft._types import EntryId
 from trioraft.core import AppendEntries, AppendEntriesReply, GroupConfig

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from itertools import combinations
 
-from tests.conformance.tables import Case, table
-from tests.core.harness import E, Network
+from tests.support.conformance.tables import Case, table
+from tests.support.core.harness import E, Network
 from trioraft._types import EntryId
 from trioraft.core import Configuration, Target
 from trioraft.core._configuration import VoteResult, next_configuration, vote_result

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.conformance.tables import Case, numbered, table
+from tests.support.conformance.tables import Case, numbered, table
 from trioraft.core import Configuration
 from trioraft.core._configuration import VoteResult, vote_result
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tests.conformance.network import Network
-from tests.conformance.replica import Replica
-from tests.conformance.tables import Case, table
+from tests.support.conformance.network import Network
+from tests.support.conformance.replica import Replica
+from tests.support.conformance.tables import Case, table
 from trioraft._errors import NotLeaderError
 from trioraft._types import Member
 from trioraft.core import AppendEntriesReply, GroupConfig, Heartbeat, HeartbeatReply, Read

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 from pathlib import Path
 
-from tests.conformance import tables
+from tests.support.conformance import tables
 
 _NO_ADDRESSES = (
     "Does not apply: a change says who shall be a member, not where; addresses belong to nodes."

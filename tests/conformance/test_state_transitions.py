@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.conformance.replica import Replica
-from tests.conformance.tables import Case, table
+from tests.support.conformance.replica import Replica
+from tests.support.conformance.tables import Case, table
 from trioraft._types import NEVER, NOTHING
 from trioraft.core import (
     Campaign,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.conformance.logs import UNBOUNDED, cut, entries, merge, terms
-from tests.conformance.replica import Replica
-from tests.conformance.tables import Case, table
+from tests.support.conformance.logs import UNBOUNDED, cut, entries, merge, terms
+from tests.support.conformance.replica import Replica
+from tests.support.conformance.tables import Case, table
 from trioraft._errors import BusyError, InvariantError
 from trioraft._types import EntryId
 from trioraft.core import GroupConfig, InstallSnapshot, SnapshotTaken

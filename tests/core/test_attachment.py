@@ -4,7 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from tests.core.harness import E, H, Network, Turns, greeting, make_leader, make_raft, voters_of
+from tests.support.core.harness import (
+    E,
+    H,
+    Network,
+    Turns,
+    greeting,
+    make_leader,
+    make_raft,
+    voters_of,
+)
 from trioraft._types import NEVER, NOTHING, EntryId, Member
 from trioraft.core import (
     AppendEntries,

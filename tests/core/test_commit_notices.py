@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tests.core.harness import H, make_leader, make_raft, voters_of
 from tests.core.test_fast_path import N1, N2, N3, append, follower
 from tests.core.test_replication import accept
+from tests.support.core.harness import H, make_leader, make_raft, voters_of
 from trioraft._types import NEVER
 from trioraft.core import (
     CommitNotice,

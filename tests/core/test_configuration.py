@@ -10,7 +10,7 @@ import attrs
 import pytest
 from hypothesis import strategies as st
 
-from tests.core.properties import for_all
+from tests.support.properties import for_all
 from trioraft._errors import ConfigError, RaftError
 from trioraft._types import NOTHING, EntryId, Member, NodeId
 from trioraft.core import Configuration

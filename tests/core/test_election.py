@@ -4,7 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from tests.core.harness import E, Network, Turns, greeting, make_leader, make_raft, voters_of
+from tests.support.core.harness import (
+    E,
+    Network,
+    Turns,
+    greeting,
+    make_leader,
+    make_raft,
+    voters_of,
+)
 from trioraft._errors import ConfigError, InvariantError, NotLeaderError
 from trioraft._types import NEVER, NOTHING, EntryId, Member
 from trioraft.core import (

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support.core.harness import E, H, Network
 from trioraft.core import GroupConfig, LeaderWanted, PreVote, RequestVote, WallClock
-
-from .harness import E, H, Network
 
 LOGS = {1: [1], 2: [1], 3: [1]}
 

@@ -6,7 +6,15 @@ import random
 
 import pytest
 
-from tests.core.harness import E, Network, Turns, entries_of, make_leader, make_raft, voters_of
+from tests.support.core.harness import (
+    E,
+    Network,
+    Turns,
+    entries_of,
+    make_leader,
+    make_raft,
+    voters_of,
+)
 from trioraft._errors import InvariantError
 from trioraft._types import NOTHING, EntryId, Member
 from trioraft.core import (

@@ -9,8 +9,8 @@ from typing import Any
 import attrs
 import pytest
 
-from tests.core.harness import E, H, make_raft, voters_of
-from tests.ports import Noted
+from tests.support.core.harness import E, H, make_raft, voters_of
+from tests.support.core.ports import Noted
 from trioraft._errors import InvariantError
 from trioraft._types import NEVER, EntryId, Member
 from trioraft.core import (

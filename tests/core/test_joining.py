@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from tests.core.harness import E, H, Network, Turns, entries_of, voters_of
+from tests.support.core.harness import E, H, Network, Turns, entries_of, voters_of
 from trioraft._types import NEVER, NOTHING, EntryId, Member
 from trioraft.core import (
     AppendEntries,

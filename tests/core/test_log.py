@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from hypothesis import strategies as st
 
-from tests.core.harness import entries_of
-from tests.core.properties import for_all
+from tests.support.core.harness import entries_of
+from tests.support.properties import for_all
 from trioraft._errors import InvariantError
 from trioraft._types import NOTHING, EntryId
 from trioraft.core import Entry, EntryKind

@@ -6,8 +6,8 @@ import random
 
 from hypothesis import strategies as st
 
-from tests.core.harness import entries_of
-from tests.core.properties import for_all
+from tests.support.core.harness import entries_of
+from tests.support.properties import for_all
 from trioraft._types import NOTHING, EntryId
 from trioraft.core import Configuration, Entry, EntryKind, Outline
 from trioraft.core._log import _MARKS_MAX, _STEP, _STEPS, UNBOUNDED, Log

@@ -8,8 +8,8 @@ import attrs
 import pytest
 from hypothesis import strategies as st
 
-from tests.core.harness import Disk, cut, entries_of, voters_of
-from tests.core.properties import for_all
+from tests.support.core.harness import Disk, cut, entries_of, voters_of
+from tests.support.properties import for_all
 from trioraft._errors import InvariantError
 from trioraft._types import NOTHING, EntryId, Member
 from trioraft.core import (

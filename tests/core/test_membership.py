@@ -7,8 +7,16 @@ import random
 import attrs
 import pytest
 
-from tests.core.harness import E, Network, Turns, entries_of, make_leader, make_raft, voters_of
-from tests.core.schedule import Schedule
+from tests.support.core.harness import (
+    E,
+    Network,
+    Turns,
+    entries_of,
+    make_leader,
+    make_raft,
+    voters_of,
+)
+from tests.support.core.schedule import Schedule
 from trioraft._errors import ConfigError, InvariantError, NotLeaderError, OutcomeUnknownError
 from trioraft._types import NEVER, EntryId, Member
 from trioraft.core import (

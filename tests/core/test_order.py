@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from tests.core.harness import E, H, Network, make_raft
+from tests.support.core.harness import E, H, Network, make_raft
 from trioraft._types import NodeId
 from trioraft.core import PreVote
 from trioraft.core._replica import order_of

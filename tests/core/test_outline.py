@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import strategies as st
 
-from tests.core.properties import for_all
+from tests.support.properties import for_all
 from trioraft._errors import InvariantError
 from trioraft._types import NOTHING, EntryId
 from trioraft.core import Outline

@@ -12,8 +12,8 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from tests.core.harness import E, H, make_progress
-from tests.core.properties import for_all, short_and_full
+from tests.support.core.harness import E, H, make_progress
+from tests.support.properties import for_all, short_and_full
 from trioraft._errors import InvariantError
 from trioraft._types import NEVER
 from trioraft.core._progress import Progress, ProgressState, Window

@@ -8,7 +8,7 @@ from itertools import combinations
 import pytest
 from hypothesis import strategies as st
 
-from tests.core.properties import for_all
+from tests.support.properties import for_all
 from trioraft._types import NEVER, NodeId
 from trioraft.core import Configuration
 from trioraft.core._configuration import VoteResult, joint_index, majority_index, vote_result

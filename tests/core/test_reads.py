@@ -5,7 +5,7 @@ from __future__ import annotations
 import attrs
 import pytest
 
-from tests.core.harness import E, H, Network, Turns, make_leader, make_raft, voters_of
+from tests.support.core.harness import E, H, Network, Turns, make_leader, make_raft, voters_of
 from trioraft._errors import BusyError, NotLeaderError
 from trioraft._types import NEVER, EntryId, Member
 from trioraft.core import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.core.harness import E, make_leader, make_raft, voters_of
+from tests.support.core.harness import E, make_leader, make_raft, voters_of
 from trioraft._types import NEVER, Member
 from trioraft.core import (
     AppendEntriesReply,

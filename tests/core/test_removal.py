@@ -7,7 +7,15 @@ import random
 import attrs
 import pytest
 
-from tests.core.harness import E, Network, Turns, entries_of, make_leader, make_raft, voters_of
+from tests.support.core.harness import (
+    E,
+    Network,
+    Turns,
+    entries_of,
+    make_leader,
+    make_raft,
+    voters_of,
+)
 from trioraft._types import NEVER, NOTHING, EntryId, Member
 from trioraft.core import (
     AppendEntries,

@@ -6,8 +6,17 @@ import random
 
 import pytest
 
-from tests.core.harness import E, H, Network, Turns, entries_of, make_leader, make_raft, voters_of
-from tests.core.schedule import Schedule
+from tests.support.core.harness import (
+    E,
+    H,
+    Network,
+    Turns,
+    entries_of,
+    make_leader,
+    make_raft,
+    voters_of,
+)
+from tests.support.core.schedule import Schedule
 from trioraft._errors import BusyError, EntryTooLargeError, InvariantError, NotLeaderError
 from trioraft._types import NEVER, NOTHING, EntryId, Member
 from trioraft.core import (

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.core.harness import Network
+from tests.support.core.harness import Network
 from trioraft.core import GroupConfig
 
 FOLDER = Path(__file__).parent / "scripts"

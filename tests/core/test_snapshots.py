@@ -8,8 +8,8 @@ from collections.abc import Sequence
 import attrs
 import pytest
 
-from tests.core.harness import E, H, Network, Turns, entries_of, make_leader, voters_of
-from tests.core.schedule import Schedule
+from tests.support.core.harness import E, H, Network, Turns, entries_of, make_leader, voters_of
+from tests.support.core.schedule import Schedule
 from trioraft._errors import InvariantError
 from trioraft._types import NEVER, NOTHING, EntryId, Member
 from trioraft.core import (

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from tests.core.harness import TIMING, make_leader, make_raft, voters_of
+from tests.support.core.harness import TIMING, make_leader, make_raft, voters_of
 from trioraft._types import EntryId, Member
 from trioraft.core import (
     Attach,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.core.harness import E, H, Network, Turns, make_leader, make_raft, voters_of
 from tests.core.test_reads import ALL_LIVE, N1, N2, N3, answer, ask, put_in_force
+from tests.support.core.harness import E, H, Network, Turns, make_leader, make_raft, voters_of
 from trioraft._errors import BusyError, NotLeaderError, TransferRefusedError
 from trioraft._types import NEVER, EntryId, Member
 from trioraft.core import (

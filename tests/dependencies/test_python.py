@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests import progress
+from tests.support import progress
 
 pytestmark = [
     pytest.mark.real,

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.disasters.site import open_site
+from tests.support.disasters.site import open_site
 from trioraft import CorruptLogError
 from trioraft.manager import search_groups
 

@@ -18,11 +18,11 @@ import attrs
 import pytest
 import trio
 
-from tests.disasters.history import History
-from tests.disasters.operator import Operator
-from tests.disasters.site import COPY, Site, open_site
-from tests.manager.repair.kit import batches, flip
-from tests.tools.batches import counting_batches
+from tests.support.disasters.history import History
+from tests.support.disasters.operator import Operator
+from tests.support.disasters.site import COPY, Site, open_site
+from tests.support.manager.repair import batches, flip
+from tests.support.replicated.batch_counts import counting_batches
 from trioraft._types import DIRECTORY
 
 

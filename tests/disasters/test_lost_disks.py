@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.disasters.operator import ALONE, recover
-from tests.disasters.site import Site, open_site
+from tests.support.disasters.operator import ALONE, recover
+from tests.support.disasters.site import Site, open_site
 from trioraft._types import DIRECTORY
 
 Holders = Mapping[str, Collection[int]]

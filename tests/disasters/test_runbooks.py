@@ -18,7 +18,7 @@ import pytest
 import trio
 
 import trioraft
-from tests.disasters.site import Site, address_of, open_site
+from tests.support.disasters.site import Site, address_of, open_site
 from trioraft.objects import Queue
 
 DOCS = Path(__file__).parents[2] / "docs"

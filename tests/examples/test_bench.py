@@ -22,7 +22,7 @@ from benchmarks.state_machines import RECORD_BYTES, CountingMachine, GeneratedMa
 from kv_node.log_limits import LogLimits
 from launcher.ports import free_ports
 
-from tests import progress
+from tests.support import progress
 from trioraft import ApplyContext, BusyError, StateMachine
 from trioraft._types import GroupKey
 from trioraft.core import Entry, EntryKind

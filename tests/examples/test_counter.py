@@ -7,8 +7,8 @@ from pathlib import Path
 import counter
 import pytest
 
-from tests import progress
-from tests.examples.three_nodes import three_nodes, until_done
+from tests.support import progress
+from tests.support.examples.three_nodes import three_nodes, until_done
 
 PROGRAM = Path(counter.__file__)
 

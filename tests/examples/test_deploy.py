@@ -22,9 +22,9 @@ import yaml
 from launcher.ports import free_ports
 
 import trioraft
-from tests import progress
-from tests.dev_cluster import ROOT, open_terminal
-from tests.progress import until
+from tests.support import progress
+from tests.support.dev_cluster import ROOT, open_terminal
+from tests.support.progress import until
 from trioraft.cli import main
 from trioraft.cli._connect import certificates_in
 from trioraft.objects import Counter

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from launcher.ports import free_ports
 
-from tests import progress
+from tests.support import progress
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "pysyncobj.md").read_text()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests import progress
+from tests.support import progress
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 README = (EXAMPLES / "README.md").read_text()

@@ -6,7 +6,7 @@ from typing import Any
 import lock
 import pytest
 
-from tests import progress
+from tests.support import progress
 
 
 @pytest.mark.processes

@@ -18,8 +18,8 @@ from patroni.postgresql.mpp import Null
 
 import trioraft
 from examples.patroni_dcs.dcs import Trioraft
-from tests import progress
-from tests.examples.patroni_cluster import MEMBERS, NODES, PatroniCluster, find_postgres
+from tests.support import progress
+from tests.support.examples.patroni_cluster import MEMBERS, NODES, PatroniCluster, find_postgres
 from trioraft.objects import Map
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.time_limit(180)]

@@ -18,9 +18,9 @@ import raft_multi_node
 from launcher import cli
 from launcher.ports import free_ports, is_free
 
-from tests import progress
-from tests.compat.releases import LEVELS
-from tests.compat.shared import checkout
+from tests.support import progress
+from tests.support.compat.releases import LEVELS
+from tests.support.compat.shared import checkout
 
 EXAMPLES = Path(raft_multi_node.__file__).resolve().parent
 NODE = str(EXAMPLES / "raft_multi_node.py")

@@ -14,8 +14,8 @@ from importlib.util import find_spec
 import pytest
 
 import trioraft
-from tests import progress
-from tests.dev_cluster import open_terminal
+from tests.support import progress
+from tests.support.dev_cluster import open_terminal
 from tests.test_pages import blocks, commands
 from trioraft.objects import LockUnreachableError
 

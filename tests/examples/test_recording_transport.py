@@ -9,7 +9,7 @@ import pytest
 import trio
 from recording_transport import RecordingTransport
 
-from tests.certificates import Mint
+from tests.support.certificates import Mint
 from trioraft import MemoryStorage, MultiRaftManager, open_manager
 from trioraft.objects import Map
 from trioraft.testing import Endpoint, TransportSuite

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from launcher.ports import free_ports, is_free
 
-from tests import progress
+from tests.support import progress
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "backup.md").read_text()

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from launcher.ports import free_ports
 
-from tests import progress
+from tests.support import progress
 from trioraft.cli import main
 
 EXAMPLES = Path(__file__).parent.parent.parent / "examples"

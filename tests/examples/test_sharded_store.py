@@ -8,8 +8,8 @@ import pytest
 import sharded_store
 from sharded_store import open_store
 
-from tests import progress
-from tests.examples.three_nodes import three_nodes, until_done
+from tests.support import progress
+from tests.support.examples.three_nodes import three_nodes, until_done
 
 
 @pytest.mark.processes

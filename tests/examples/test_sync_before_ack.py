@@ -20,7 +20,7 @@ import pytest
 import raft_multi_node
 from launcher.ports import free_ports
 
-from tests import progress
+from tests.support import progress
 from trioraft import WireError
 from trioraft.core import AppendEntries, AppendEntriesReply
 from trioraft.wire import BodyKind, FrameReader, GroupMessage, body_kind, decode_messages

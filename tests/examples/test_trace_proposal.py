@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from benchmarks import trace_proposal
 
-from tests import progress
+from tests.support import progress
 
 
 def test_steps_are_summed_for_each_task() -> None:

@@ -15,7 +15,7 @@ import web_service
 from launcher.http_client import HttpConnection, HttpResponse, NoResponseError, NotSentError
 from launcher.ports import free_ports
 
-from tests import progress
+from tests.support import progress
 
 HOST = "127.0.0.1"
 

@@ -17,7 +17,7 @@ import pytest
 import workers
 from launcher.ports import free_ports
 
-from tests import progress
+from tests.support import progress
 
 HOST = "127.0.0.1"
 

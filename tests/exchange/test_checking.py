@@ -5,8 +5,9 @@ import types
 
 import pytest
 
-from tests.manager.cluster import eventually
 from tests.manager.test_feature_levels import levels, machine, nodes
+from tests.support.exchange.kit import Account, Group, encode
+from tests.support.manager.cluster import eventually
 from trioraft import (
     BusyError,
     ConfigError,
@@ -22,8 +23,6 @@ from trioraft.replicated import UPGRADE, Call, check_call
 from trioraft.replicated._bytecode import exchange_users
 from trioraft.replicated._state import library_attributes, read_attributes
 from trioraft.replicated.exchange import EXCHANGE_LEVEL, _entries
-
-from .kit import Account, Group, encode
 
 PUT = encode(Call("put", 1, {"key": "a", "value": 1, "ttl": None}))
 QUOTA = encode(Call("trioraft.set_quota", 1, {"bytes_max": 5}))

@@ -8,8 +8,8 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from tests.manager.cluster import Journal, eventually, running_cluster
 from tests.manager.placement.test_placement import placing
+from tests.support.manager.cluster import Journal, eventually, running_cluster
 from trioraft import (
     BusyError,
     ConfigError,

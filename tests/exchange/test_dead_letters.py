@@ -4,7 +4,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.manager.cluster import eventually
+from tests.support.exchange.kit import Account, Group, restored, settle
+from tests.support.manager.cluster import eventually
 from trioraft import BusyError, ConfigError, GroupConfig, command, step
 from trioraft.manager.service._methods import METHODS
 from trioraft.objects import Queue
@@ -13,7 +14,6 @@ from trioraft.replicated._strict import STRICT_CALL
 from trioraft.replicated.exchange import _exchange, _letters
 from trioraft.wire import decode_value
 
-from .kit import Account, Group, restored, settle
 from .test_courier import Other, boxes, is_drained, last_index, replica_of, stuck
 
 

@@ -5,7 +5,7 @@ from contextlib import suppress
 import pytest
 import trio
 
-from tests.manager.cluster import eventually, running_cluster, slow
+from tests.support.manager.cluster import eventually, running_cluster, slow
 from trioraft import PlacementConfig, RaftError, step
 from trioraft.group import driver_of
 from trioraft.manager import DIRECTORY, _draining

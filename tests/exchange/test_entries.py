@@ -5,13 +5,12 @@ import dataclasses
 import pytest
 
 import trioraft
+from tests.support.exchange.kit import Account, Group, encode, settle
 from trioraft import Replicated, command, migration
 from trioraft.objects import Lock, Map, Queue
 from trioraft.replicated import TRIAL, UPGRADE, Call, open_answer
 from trioraft.replicated._results import condition_of
 from trioraft.replicated.exchange import _entries, _exchange, _transactions, defer, resolve
-
-from .kit import Account, Group, encode, settle
 
 
 @pytest.fixture

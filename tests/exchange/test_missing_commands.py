@@ -4,8 +4,9 @@ import pytest
 import trio
 
 import trioraft
-from tests.manager.cluster import eventually, running_cluster
 from tests.manager.placement.test_placement import placing
+from tests.support.exchange.kit import Group, restored, settle
+from tests.support.manager.cluster import eventually, running_cluster
 from trioraft import PlacementConfig, command
 from trioraft.manager import node_report
 from trioraft.replicated._strict import STRICT_CALL
@@ -13,7 +14,6 @@ from trioraft.replicated.exchange import summarize
 from trioraft.replicated.exchange._commands import _name_in
 from trioraft.wire import encode_value
 
-from .kit import Group, restored, settle
 from .test_courier import SLOW_BEAT
 
 

@@ -8,8 +8,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.web.browser import open_browser
-from tests.web.kit import ask, value_of
+from tests.support.web.browser import open_browser
+from tests.support.web.kit import ask, value_of
 from trioraft import command
 from trioraft.cli._group_list import group_lines
 from trioraft.cli._pending import pending_lines

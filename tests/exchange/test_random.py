@@ -8,15 +8,14 @@ from collections import Counter
 
 import pytest
 
-from tests.manager.cluster import slow
+from tests.support.exchange.kit import Group, encode, settle
+from tests.support.manager.cluster import slow
 from trioraft import Replicated, TransactionAbortedError, VersionError, command
 from trioraft.objects import Queue
 from trioraft.replicated import Call, check_call
 from trioraft.replicated._strict import STRICT_CALL
 from trioraft.replicated.exchange import PREFIX
 from trioraft.wire import decode_value
-
-from .kit import Group, encode, settle
 
 
 class History(Replicated):

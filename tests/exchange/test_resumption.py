@@ -8,7 +8,7 @@ import trio
 import trio.lowlevel
 
 import trioraft
-from tests.manager.cluster import BASE, Cluster, Journal, eventually, running_cluster
+from tests.support.manager.cluster import BASE, Cluster, Journal, eventually, running_cluster
 from trioraft import GroupConfig, PlacementConfig, Replicated, command, step
 from trioraft.cli._backup import back_up, make_cluster, read_contents
 from trioraft.client import connect_node

@@ -8,13 +8,12 @@ import contextlib
 import pytest
 import trio
 
-from tests.manager.cluster import running_cluster
+from tests.support.exchange.kit import Account, Group, encode, restored, settle
+from tests.support.manager.cluster import running_cluster
 from trioraft import Replicated, VersionError, command, step
 from trioraft.manager.courier._checking import Checker
 from trioraft.replicated import Call, _atomic, _checking, _replicated
 from trioraft.replicated.exchange import Exchange, _channels, _entries, _transactions
-
-from .kit import Account, Group, encode, restored, settle
 
 pytestmark = pytest.mark.parametrize("has_bug", [False, True], ids=["correct", "planted"])
 

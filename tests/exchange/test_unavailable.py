@@ -3,12 +3,12 @@
 import pytest
 import trio
 
-from tests.manager.cluster import eventually, running_cluster
+from tests.support.exchange.kit import Account, Group, restored, settle
+from tests.support.manager.cluster import eventually, running_cluster
 from trioraft import TransactionAbortedError, step
 from trioraft.manager.courier._courier import TRANSACTION_TIMEOUT
 from trioraft.replicated import calls_of
 
-from .kit import Account, Group, restored, settle
 from .test_courier import SLOW_BEAT, is_drained, replica_of
 
 

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 import trioraft
-from tests.group.snapshots.taking_kit import (
+from tests.support.group.taking_kit import (
     KEY,
     BlockingRecorder,
     Caller,

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from tests.group.snapshots.taking_kit import Caller, shared
+from tests.support.group.taking_kit import Caller, shared
 from trioraft import BusyError, GroupConfig, GroupStoppedError
 from trioraft._types import NEVER
 from trioraft.core import Event, Propose, TimePassed

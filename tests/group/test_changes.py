@@ -8,7 +8,7 @@ import pytest
 import trio
 import trio.testing
 
-from tests.group.snapshots.taking_kit import LEADING
+from tests.support.group.taking_kit import LEADING
 from trioraft import GroupStoppedError, LeaderChange, Role
 from trioraft.core import RoleChange
 from trioraft.group._leadership import KEPT_MAX, Leadership

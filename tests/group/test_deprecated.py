@@ -6,7 +6,7 @@ import pytest
 import trio
 import trio.testing
 
-from tests.manager.cluster import running_cluster
+from tests.support.manager.cluster import running_cluster
 from trioraft import OutcomeUnknownError, RaftGroup
 from trioraft.group import Trouble, Waiter, driver_of
 from trioraft.wire import RequestKind, encode_value

@@ -6,10 +6,10 @@ import pytest
 import trio
 
 import trioraft
-from tests.atomic.kit import Account, two_nodes
-from tests.clocks import Gate
 from tests.group.test_walks import ROWS, Item, is_on_loop, restart, spying
-from tests.manager.cluster import eventually
+from tests.support.atomic.kit import Account, two_nodes
+from tests.support.manager.cluster import eventually
+from tests.support.plugins.clocks import Gate
 from trioraft import step
 from trioraft.replicated import _body, _methods, _replica, calls_of
 from trioraft.replicated.exchange import _transactions

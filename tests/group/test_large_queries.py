@@ -6,10 +6,10 @@ import pytest
 import trio
 
 import trioraft
-from tests.atomic.kit import two_nodes
-from tests.clocks import Gate
 from tests.group.test_walks import ROWS, Stock, StrictStock, spying
-from tests.manager.cluster import eventually, running_cluster
+from tests.support.atomic.kit import two_nodes
+from tests.support.manager.cluster import eventually, running_cluster
+from tests.support.plugins.clocks import Gate
 from trioraft.group import _requests, driver_of
 from trioraft.wire import RequestKind, encode_value
 

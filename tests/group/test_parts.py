@@ -14,9 +14,9 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.clocks import jump
-from tests.core.harness import TIMING, make_leader
-from tests.ports import Noted
+from tests.support.core.harness import TIMING, make_leader
+from tests.support.core.ports import Noted
+from tests.support.plugins.clocks import jump
 from trioraft._types import EntryId, Member
 from trioraft.core import (
     Configuration,

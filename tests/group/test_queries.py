@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.group.snapshots.taking_kit import BlockingRecorder, Caller, Recorder, encoded, entry
+from tests.support.group.taking_kit import BlockingRecorder, Caller, Recorder, encoded, entry
 from trioraft import ApplyContext, QueryFailedError
 from trioraft.sessions._waiter import Question
 

@@ -8,7 +8,7 @@ from unittest.mock import ANY
 
 import pytest
 
-from tests.group.snapshots.taking_kit import LEADING, Caller, shared
+from tests.support.group.taking_kit import LEADING, Caller, shared
 from trioraft import (
     BusyError,
     ChangeRefusedError,

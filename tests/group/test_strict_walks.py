@@ -7,8 +7,8 @@ import dataclasses
 import pytest
 
 import trioraft
-from tests.atomic.kit import two_nodes
 from tests.group.test_walks import applier_of, spying
+from tests.support.atomic.kit import two_nodes
 from trioraft.replicated import _journal
 
 

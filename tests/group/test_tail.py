@@ -10,7 +10,7 @@ import pytest
 import trio
 import trio.testing
 
-from tests.group.snapshots.taking_kit import Recorder, entry
+from tests.support.group.taking_kit import Recorder, entry
 from trioraft import AppliedEntry, ConfigError, GroupStoppedError, Reset, StorageError
 from trioraft._types import EntryId
 from trioraft.core import Entry, EntryKind, LoadEntries, Raft

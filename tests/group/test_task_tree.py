@@ -6,7 +6,7 @@ import trio
 import trio.testing
 from trio.lowlevel import Task
 
-from tests.manager.cluster import Journal, SimNode, running_cluster
+from tests.support.manager.cluster import Journal, SimNode, running_cluster
 from trioraft import GroupConfig
 from trioraft.group._driver import KEPT_SECONDS
 

@@ -11,9 +11,9 @@ import pytest
 import trio
 
 import trioraft
-from tests.atomic.kit import Account, two_nodes
-from tests.clocks import Gate, jump
-from tests.manager.cluster import eventually, running_cluster
+from tests.support.atomic.kit import Account, two_nodes
+from tests.support.manager.cluster import eventually, running_cluster
+from tests.support.plugins.clocks import Gate, jump
 from trioraft import step
 from trioraft.group import _walks, driver_of, in_thread, is_large, is_long
 from trioraft.manager.courier import _checking as _courier

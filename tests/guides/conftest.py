@@ -1,7 +1,7 @@
 import pytest
 
-from tests.dev_cluster import open_terminal
-from tests.guides.reader import Reader
+from tests.support.dev_cluster import open_terminal
+from tests.support.guides.reader import Reader
 
 
 @pytest.fixture

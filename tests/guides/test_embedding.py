@@ -9,8 +9,8 @@ from starlette.routing import Mount
 
 import trioraft
 from examples.launcher.ports import free_ports
-from tests import progress
-from tests.dev_cluster import ROOT, listens
+from tests.support import progress
+from tests.support.dev_cluster import ROOT, listens
 from tests.test_pages import Counter, nodes, run
 
 TEXT = (ROOT / "docs" / "embedding.md").read_text()

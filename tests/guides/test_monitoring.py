@@ -6,8 +6,8 @@ from functools import partial
 
 import pytest
 
-from tests import progress
-from tests.dev_cluster import ROOT
+from tests.support import progress
+from tests.support.dev_cluster import ROOT
 
 pytestmark = pytest.mark.processes
 

@@ -2,7 +2,7 @@
 
 import re
 
-from tests.compat.releases import RELEASES, ROOT
+from tests.support.compat.releases import RELEASES, ROOT
 from trioraft._features import FEATURE_LEVEL
 
 

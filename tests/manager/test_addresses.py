@@ -11,7 +11,7 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.manager.cluster import (
+from tests.support.manager.cluster import (
     Cluster,
     Journal,
     SimNode,

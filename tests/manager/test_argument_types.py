@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import trioraft
-from tests.real_node import node
+from tests.support.real_node import node
 from trioraft import ConfigError
 from trioraft.client import connect_node
 from trioraft.objects import Counter

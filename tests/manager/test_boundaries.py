@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 
 import trioraft
-from tests.manager.cluster import running_cluster
+from tests.support.manager.cluster import running_cluster
 
 PACKAGE = Path(trioraft.__file__).parent
 OWNERS = {"manager/_manager.py", "manager/_manager_base.py"}

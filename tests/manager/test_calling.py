@@ -11,7 +11,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.client.kit import connect
+from tests.support.client.kit import connect
+from tests.support.manager.cluster import eventually, running_cluster
 from trioraft import (
     ConfigError,
     GroupNotFoundError,
@@ -27,7 +28,6 @@ from trioraft.manager.placement._reconciler import Reconciler
 from trioraft.objects import Counter, Lock, Map
 from trioraft.transport import MultiplexedTransport
 
-from .cluster import eventually, running_cluster
 from .placement.test_placement import placing, settle
 
 

@@ -14,7 +14,8 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.clocks import Gate
+from tests.support.manager.cluster import Cluster, Journal, SimNode, eventually, running_cluster
+from tests.support.plugins.clocks import Gate
 from trioraft import (
     BusyError,
     CallsDelayed,
@@ -27,7 +28,6 @@ from trioraft import (
     query,
 )
 
-from .cluster import Cluster, Journal, SimNode, eventually, running_cluster
 from .test_lost_responses import resend_no_responses
 
 E = 1.0

@@ -7,13 +7,12 @@ from collections import Counter
 import pytest
 import trio
 
+from tests.support.manager.cluster import Cluster, running_cluster
 from trioraft import GroupConfig
 from trioraft.core import Entry, LoadEntries
 from trioraft.group import driver_of
 from trioraft.group._scheduler import LARGE_LOADS_MAX
 from trioraft.storage._group_log import GroupLog
-
-from .cluster import Cluster, running_cluster
 
 APPEND_BYTES = 16 << 10
 APPENDS = 32

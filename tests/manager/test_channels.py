@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 import trio
 
-from tests.transport.kit import append, vote
+from tests.support.manager.cluster import Journal
+from tests.support.transport.kit import append, vote
 from trioraft import (
     MemoryStorage,
     MultiRaftConfig,
@@ -22,8 +23,6 @@ from trioraft import (
 from trioraft.manager._load import COOLDOWN_BATCHES, SMALL_BATCH_MAX, LoadGauge
 from trioraft.transport._inbound import InboundReader
 from trioraft.transport._outbox import Outbox
-
-from .cluster import Journal
 
 
 class Frames:

@@ -11,9 +11,10 @@ from typing import Any
 import pytest
 import trio
 
-from tests.certificates import Mint
-from tests.cli.kit import run
-from tests.transport.kit import FakeReceiver, identity
+from tests.support.certificates import Mint
+from tests.support.cli.kit import run
+from tests.support.manager.cluster import Journal
+from tests.support.transport.kit import FakeReceiver, identity
 from trioraft import (
     ConfigError,
     MemoryStorage,
@@ -33,8 +34,6 @@ from trioraft import (
 from trioraft.client import connect_node
 from trioraft.transport import Credentials, RpcServer, open_stream, parse_address
 from trioraft.transport._handshake import CONTROL, introduce
-
-from .cluster import Journal
 
 CLIENTS = {
     "ops": Rights({"read", "operate"}),

@@ -10,6 +10,14 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.support.manager.cluster import (
+    Cluster,
+    Journal,
+    SimNode,
+    eventually,
+    propose_until_done,
+    running_cluster,
+)
 from trioraft import (
     GroupConfig,
     GroupFailed,
@@ -20,8 +28,6 @@ from trioraft import (
 )
 from trioraft.group import driver_of
 from trioraft.manager._router import Router
-
-from .cluster import Cluster, Journal, SimNode, eventually, propose_until_done, running_cluster
 
 
 async def test_a_proposal_on_any_node_is_applied_everywhere_and_returns_its_result() -> None:

@@ -6,6 +6,8 @@ import pytest
 import trio
 
 from tests.manager.placement.test_placement import placing
+from tests.support.client.kit import Balancer, connect
+from tests.support.manager.cluster import eventually, running_cluster, slow
 from trioraft import (
     ChangeRefusedError,
     CommandFailedError,
@@ -19,9 +21,6 @@ from trioraft import (
 from trioraft.manager import DIRECTORY, group_report
 from trioraft.objects import Call, calls_of
 from trioraft.replicated._methods import UPGRADE
-
-from ..client.kit import Balancer, connect
-from .cluster import eventually, running_cluster, slow
 
 
 def shop(version, name="Shop"):

@@ -7,11 +7,11 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from tests.support.manager.cluster import Cluster
 from trioraft import NotYet, Replicated, command, query
 from trioraft.core import CommitNotice, CommitRequest
 from trioraft.manager._dispatcher import Dispatcher
 
-from .cluster import Cluster
 from .test_feature_levels import lead, machine
 
 PROMPT = 0.015

@@ -12,9 +12,8 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.support.manager.cluster import Journal, running_cluster
 from trioraft import MultiRaftConfig
-
-from .cluster import Journal, running_cluster
 
 
 @pytest.mark.parametrize(

@@ -10,10 +10,15 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.support.manager.cluster import (
+    Journal,
+    SimNode,
+    eventually,
+    propose_until_done,
+    running_cluster,
+)
 from trioraft import DiskSpaceChanged, GroupFailed
 from trioraft.storage import DiskCall, SimulatedDisk
-
-from .cluster import Journal, SimNode, eventually, propose_until_done, running_cluster
 
 
 def fill(node: SimNode) -> None:
@@ -126,7 +131,7 @@ async def test_MG_12_a_slow_machine_in_a_thread_does_not_delay_other_groups(
     """Inline state machines share the event loop. A `blocking` one delays only its own group."""
     import threading
 
-    from .cluster import Journal
+    from tests.support.manager.cluster import Journal
 
     gate = threading.Event()
 

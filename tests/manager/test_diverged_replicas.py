@@ -10,6 +10,7 @@ import pytest
 import trio
 import trio.testing
 
+from tests.support.manager.cluster import Cluster, eventually, propose_until_done, running_cluster
 from trioraft import (
     ApplyContext,
     DigestFailed,
@@ -22,8 +23,6 @@ from trioraft import (
     command,
     query,
 )
-
-from .cluster import Cluster, eventually, propose_until_done, running_cluster
 
 
 class Account(Replicated):

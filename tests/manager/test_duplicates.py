@@ -11,8 +11,8 @@ import attrs
 import pytest
 import trio
 
-from tests.manager.cluster import Cluster, eventually, running_cluster
 from tests.manager.test_stores import sees
+from tests.support.manager.cluster import Cluster, eventually, running_cluster
 from trioraft import TransportError
 from trioraft.manager import node_report, why_not_ready
 from trioraft.transport import Caller

@@ -14,7 +14,8 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.clocks import jump
+from tests.support.manager.cluster import Journal, running_cluster
+from tests.support.plugins.clocks import jump
 from trioraft import (
     ApplyContext,
     DiskSpaceChanged,
@@ -31,8 +32,6 @@ from trioraft import (
 )
 from trioraft.manager._ticker import LoopWatch
 from trioraft.observe import Announcer, Counters
-
-from .cluster import Journal, running_cluster
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.certificates import Mint
-from tests.real_node import node
+from tests.support.certificates import Mint
+from tests.support.real_node import node
 from trioraft import ConfigError, RpcServerConfig, StorageError, TlsConfig, TransportError
 from trioraft.objects import Counter
 

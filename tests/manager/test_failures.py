@@ -14,6 +14,7 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.support.manager.cluster import Cluster, Journal, eventually, running_cluster
 from trioraft import (
     ApplyContext,
     CommandFailedError,
@@ -24,8 +25,6 @@ from trioraft import (
     query,
 )
 from trioraft.group import driver_of
-
-from .cluster import Cluster, Journal, eventually, running_cluster
 
 
 class Jobs(Replicated):

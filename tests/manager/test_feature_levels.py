@@ -8,15 +8,14 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from tests.support.client.kit import connect
+from tests.support.manager.cluster import Cluster, Journal, eventually
 from trioraft import ChangeRefusedError, GroupConfig, Replicated, VersionError, command, migration
 from trioraft._features import FEATURE_LEVEL
 from trioraft.group import driver_of
 from trioraft.manager import node_report
 from trioraft.objects import Map, calls_of, library_method
 from trioraft.replicated._methods import of_library
-
-from ..client.kit import connect
-from .cluster import Cluster, Journal, eventually
 
 
 class Levels(Replicated):

@@ -7,11 +7,11 @@ from collections.abc import Callable, Mapping, Sequence
 import pytest
 import trio
 
-from tests.client.kit import connect
-from tests.manager.cluster import Cluster, address_of, eventually, running_cluster
 from tests.manager.placement.test_placement import Jobs, directory_of, placing, settle
 from tests.manager.test_duplicates import problems
 from tests.manager.test_stores import replace_disk, sees
+from tests.support.client.kit import connect
+from tests.support.manager.cluster import Cluster, address_of, eventually, running_cluster
 from trioraft import PlacementConfig, TransportError
 from trioraft._types import DIRECTORY
 from trioraft.manager import why_not_ready

@@ -8,10 +8,10 @@ import pytest
 import trio
 
 import trioraft
-from tests.clocks import Gate
-from tests.manager.cluster import BASE, Cluster, Journal, eventually, running_cluster
-from tests.manager.deploys import Code, account, account_class, balances, failures, replayed
-from tests.real_node import node
+from tests.support.manager.cluster import BASE, Cluster, Journal, eventually, running_cluster
+from tests.support.manager.deploys import Code, account, account_class, balances, failures, replayed
+from tests.support.plugins.clocks import Gate
+from tests.support.real_node import node
 from trioraft import GroupConfig, MultiRaftConfig, SnapshotSaved, StorageConfig, WalStorage
 from trioraft.group import driver_of
 from trioraft.group.snapshots._taking import SnapshotTaker

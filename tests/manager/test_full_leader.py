@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 import trio
 
+from tests.support.client.kit import connect
+from tests.support.manager.cluster import eventually, running_cluster
 from trioraft import BusyError, MultiRaftConfig, OutcomeUnknownError
 from trioraft.storage import DiskCall
 
-from ..client.kit import connect
 from ..client.test_connect import Tally
-from .cluster import eventually, running_cluster
 from .test_reads import Shelf, leader_and_other
 
 ELECTION = MultiRaftConfig().election_timeout

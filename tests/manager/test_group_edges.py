@@ -10,9 +10,9 @@ import pytest
 import trio
 import trio.testing
 
+from tests.support.manager.cluster import Journal, running_cluster
 from trioraft import ApplyContext, GroupConfig, OutcomeUnknownError, ProposalDroppedError, RaftError
 
-from .cluster import Journal, running_cluster
 from .test_reads import leader_and_other
 
 

@@ -13,7 +13,15 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.clocks import jump
+from tests.support.manager.cluster import (
+    Cluster,
+    Journal,
+    SimNode,
+    eventually,
+    running_cluster,
+    slow,
+)
+from tests.support.plugins.clocks import jump
 from trioraft import MemoryNetwork, MemoryStorage, MemoryTransport, MultiRaftConfig, open_manager
 from trioraft._types import EntryId, GroupKey
 from trioraft.core import AppendEntries, AppendEntriesReply, Campaign
@@ -22,7 +30,6 @@ from trioraft.manager._peers import HeartbeatLink
 from trioraft.storage import DiskCall
 from trioraft.wire import Envelope, PulseKind, PulseLine, RequestKind
 
-from .cluster import Cluster, Journal, SimNode, eventually, running_cluster, slow
 from .test_node_heartbeats import TIMING
 
 

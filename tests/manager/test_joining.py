@@ -8,9 +8,15 @@ import pytest
 import trio
 import trio.testing
 
+from tests.support.manager.cluster import (
+    Cluster,
+    SimNode,
+    eventually,
+    propose_until_done,
+    running_cluster,
+)
 from trioraft import ConfigError, CorruptLogError, GroupExistsError, NotLeaderError, StaleRead
 
-from .cluster import Cluster, SimNode, eventually, propose_until_done, running_cluster
 from .test_membership import applied, change, others
 from .test_reads import Shelf, leader_and_other
 

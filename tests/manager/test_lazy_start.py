@@ -10,6 +10,7 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.support.manager.cluster import Journal, eventually, propose_until_done, running_cluster
 from trioraft import (
     GroupConfig,
     MemoryNetwork,
@@ -21,8 +22,6 @@ from trioraft import (
 )
 from trioraft.manager._hosting import PendingHeartbeatLines
 from trioraft.storage import SimulatedDisk
-
-from .cluster import Journal, eventually, propose_until_done, running_cluster
 
 pytestmark = pytest.mark.usefixtures("crashes")
 

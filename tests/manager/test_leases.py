@@ -10,10 +10,10 @@ import pytest
 import trio
 import trio.testing
 
-from tests.clocks import jump
+from tests.support.manager.cluster import Cluster, SimNode, propose_until_done, running_cluster
+from tests.support.plugins.clocks import jump
 from trioraft import GroupConfig, RaftError
 
-from .cluster import Cluster, SimNode, propose_until_done, running_cluster
 from .test_reads import Shelf
 
 LEASES = GroupConfig(lease_reads=True)

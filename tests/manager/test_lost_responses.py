@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from tests.replicated.test_batches import Plain
+from tests.support.manager.cluster import Cluster, Journal, SimNode, eventually
 from trioraft import (
     BusyError,
     GroupConfig,
@@ -26,8 +27,6 @@ from trioraft.manager._address_book import KnownStores
 from trioraft.transport._handshake import SNAPSHOT
 from trioraft.transport._peer import Sender
 from trioraft.wire import Forward
-
-from .cluster import Cluster, Journal, SimNode, eventually
 
 PROMPT = 0.5
 """Seconds in which a request completes if it waits for no timeout, not even an election's."""

@@ -13,6 +13,14 @@ import pytest
 import trio
 import trio.testing
 
+from tests.support.manager.cluster import (
+    Cluster,
+    SimNode,
+    eventually,
+    propose_until_done,
+    running_cluster,
+    slow,
+)
 from trioraft import MemoryTransport, MultiRaftManager, PeerLiveness, RaftGroup
 from trioraft._types import GroupId, NodeId
 from trioraft.core import Durable, Heartbeat, HeartbeatReply, PreVote
@@ -23,8 +31,6 @@ from trioraft.manager._ticker import Elections
 from trioraft.storage._committer import SyncPoint
 from trioraft.storage._group_metadata import GroupMetadata
 from trioraft.wire import Envelope
-
-from .cluster import Cluster, SimNode, eventually, propose_until_done, running_cluster, slow
 
 E = 1.0
 """The election timeout of these clusters, in seconds."""

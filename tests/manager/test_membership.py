@@ -9,9 +9,14 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.support.manager.cluster import (
+    Cluster,
+    SimNode,
+    eventually,
+    propose_until_done,
+    running_cluster,
+)
 from trioraft import ChangeRefusedError, ConfigError, GroupConfig, RaftGroup
-
-from .cluster import Cluster, SimNode, eventually, propose_until_done, running_cluster
 
 
 async def change(

@@ -19,7 +19,7 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.manager.cluster import Journal, eventually, propose_until_done, running_cluster
+from tests.support.manager.cluster import Journal, eventually, propose_until_done, running_cluster
 from trioraft import (
     MultiRaftConfig,
     MultiRaftManager,

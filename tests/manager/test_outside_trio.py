@@ -12,11 +12,10 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.support.manager.cluster import Journal, running_cluster
 from trioraft import Replicated, command, query
 from trioraft.group import driver_of
 from trioraft.manager import open_manager
-
-from .cluster import Journal, running_cluster
 
 FOR_THE_LIBRARY = {"receive_snapshot", "insist"}
 """Group coroutines that only the node and the replicated object call."""

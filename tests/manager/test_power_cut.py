@@ -13,10 +13,9 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.support.manager.cluster import Cluster, running_cluster, slow
 from trioraft import RaftGroup
 from trioraft.storage import WriteListener, _committer as committer_module
-
-from .cluster import Cluster, running_cluster, slow
 
 SEEDS = 10
 

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 import trioraft
-from tests.certificates import Mint
+from tests.support.certificates import Mint
 from trioraft import ConfigError, QuicTransport, RpcServerConfig, TcpTransport
 from trioraft.objects import Counter
 from trioraft.transport import parse_address

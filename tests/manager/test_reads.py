@@ -10,9 +10,15 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.support.manager.cluster import (
+    Cluster,
+    Journal,
+    SimNode,
+    eventually,
+    propose_until_done,
+    running_cluster,
+)
 from trioraft import ApplyContext, BusyError, ReadLevel, StaleRead
-
-from .cluster import Cluster, Journal, SimNode, eventually, propose_until_done, running_cluster
 
 LEVELS: Final[tuple[ReadLevel, ...]] = ("linearizable", "follower")
 

@@ -10,11 +10,11 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.clocks import Gate
+from tests.support.manager.cluster import Journal
+from tests.support.plugins.clocks import Gate
 from trioraft import ApplyContext
 from trioraft.storage import DiskCall, SimulatedDisk
 
-from .cluster import Journal
 from .test_lazy_start import node
 
 

@@ -10,6 +10,7 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.support.manager.cluster import Journal
 from trioraft import (
     MemoryNetwork,
     MemoryTransport,
@@ -19,8 +20,6 @@ from trioraft import (
     open_manager,
 )
 from trioraft.storage import SimulatedDisk
-
-from .cluster import Journal
 
 ADDRESSES = {1: "127.0.0.1:1", 2: "127.0.0.1:2", 3: "127.0.0.1:3"}
 

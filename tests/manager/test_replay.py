@@ -10,8 +10,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.manager.cluster import BASE, eventually, running_cluster
-from tests.manager.deploys import (
+from tests.support.manager.cluster import BASE, eventually, running_cluster
+from tests.support.manager.deploys import (
     MIGRATION,
     Code,
     account,

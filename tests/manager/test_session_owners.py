@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
+from tests.support.manager.cluster import eventually
 from trioraft import SessionExpiredError, VersionError, WireError
 from trioraft._features import FEATURE_LEVEL
 from trioraft.group import Waiter, driver_of
@@ -23,7 +24,6 @@ from trioraft.sessions._session_table import (
 from trioraft.transport import Caller
 from trioraft.wire import Ask, RequestKind, decode_value, encode_value
 
-from .cluster import eventually
 from .test_feature_levels import lead, levels, machine, nodes
 
 NOTE = CallCodec().encode(Call("note", 1, {}))

@@ -12,9 +12,16 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.support.manager.cluster import (
+    Cluster,
+    Journal,
+    SimNode,
+    eventually,
+    propose_until_done,
+    running_cluster,
+)
 from trioraft import GroupConfig, MultiRaftConfig
 
-from .cluster import Cluster, Journal, SimNode, eventually, propose_until_done, running_cluster
 from .test_reads import leader_and_other
 
 

@@ -12,9 +12,15 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.support.manager.cluster import (
+    Cluster,
+    eventually,
+    propose_until_done,
+    running_cluster,
+    slow,
+)
 from trioraft import GroupConfig, MultiRaftConfig, SettingDiffers, TcpTransportConfig
 
-from .cluster import Cluster, eventually, propose_until_done, running_cluster, slow
 from .test_reads import Shelf
 
 LEASES = GroupConfig(lease_reads=True)

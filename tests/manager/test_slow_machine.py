@@ -12,10 +12,15 @@ import pytest
 import trio
 import trio.testing
 
+from tests.support.manager.cluster import (
+    Cluster,
+    Journal,
+    eventually,
+    propose_until_done,
+    running_cluster,
+)
 from trioraft import ApplyContext, BusyError, MachineStuck, OutcomeUnknownError, RaftError
 from trioraft.group import driver_of
-
-from .cluster import Cluster, Journal, eventually, propose_until_done, running_cluster
 
 
 class Database(Journal):

@@ -15,9 +15,15 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.support.manager.cluster import (
+    Cluster,
+    Journal,
+    SimNode,
+    eventually,
+    propose_until_done,
+    running_cluster,
+)
 from trioraft import ApplyContext, GroupConfig, MultiRaftConfig, StateMachine
-
-from .cluster import Cluster, Journal, SimNode, eventually, propose_until_done, running_cluster
 
 SMALL = GroupConfig(snapshot_entries=20, keep_entries=5)
 

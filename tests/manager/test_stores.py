@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.manager.cluster import Cluster, eventually, running_cluster
+from tests.support.manager.cluster import Cluster, eventually, running_cluster
 from trioraft._types import GroupKey
 from trioraft.group import Driver, Token
 from trioraft.storage import DiskCall, SimulatedDisk

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 import trioraft
-from tests.manager.cluster import Cluster, eventually, running_cluster
+from tests.support.manager.cluster import Cluster, eventually, running_cluster
 from trioraft import CommandFailedError, Replicated, VersionError, command, query, step
 from trioraft.objects import Map
 from trioraft.replicated import calls_of

@@ -9,11 +9,10 @@ import pytest
 import trio
 import trio.testing
 
+from tests.support.manager.cluster import Journal, propose_until_done, running_cluster
 from trioraft import ApplyContext, GroupConfig
 from trioraft.manager._clock import NodeClock
 from trioraft.testing.cluster._world import wall_clock_skew
-
-from .cluster import Journal, propose_until_done, running_cluster
 
 HOUR = 3600.0
 

@@ -9,6 +9,7 @@ import pytest
 import trio
 import trio.testing
 
+from tests.support.manager.cluster import Cluster, SimNode, eventually, running_cluster
 from trioraft import (
     ApplyContext,
     BusyError,
@@ -23,7 +24,6 @@ from trioraft import (
 from trioraft.group import driver_of
 from trioraft.storage import DiskCall
 
-from .cluster import Cluster, SimNode, eventually, running_cluster
 from .test_reads import Shelf, leader_and_other
 
 TIMEOUT: Final = MultiRaftConfig().forward_timeout

@@ -16,7 +16,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.certificates import Mint
+from tests.support.certificates import Mint
+from tests.support.manager.cluster import Events
 from trioraft import (
     CertificateExpires,
     CertificatesRefused,
@@ -38,8 +39,6 @@ from trioraft import (
 from trioraft.manager import _certificates
 from trioraft.observe import Announcer, Counters
 from trioraft.transport import Credentials
-
-from .cluster import Events
 
 pytestmark = pytest.mark.real
 

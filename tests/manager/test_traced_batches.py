@@ -15,9 +15,10 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF
 
-from tests.client.kit import connect
 from tests.replicated.test_batches import Board, gather
 from tests.replicated.test_shared_reads import LEASES, Pot
+from tests.support.client.kit import connect
+from tests.support.manager.cluster import running_cluster
 from trioraft import GroupConfig
 from trioraft._features import BATCH_LEVEL
 from trioraft.group import driver_of
@@ -25,8 +26,6 @@ from trioraft.objects import Queue
 from trioraft.replicated import _batches
 from trioraft.sessions._batcher import BATCH_CALLS_MAX, encode_queries
 from trioraft.wire import RequestKind, encode_value
-
-from .cluster import running_cluster
 
 CALLS = BATCH_CALLS_MAX + 12
 """More than fit into one batch."""

@@ -11,13 +11,12 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
+from tests.support.manager.cluster import Cluster, propose_until_done, running_cluster
 from trioraft import BusyError
 from trioraft._types import EntryId
 from trioraft.core import Entry, EntryKind
 from trioraft.group import Waiter
 from trioraft.group._tracing import Stages, TracedToken
-
-from .cluster import Cluster, propose_until_done, running_cluster
 
 NO_RESOURCE = Resource.get_empty()
 """The default one is detected in threads."""

@@ -10,11 +10,16 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.support.manager.cluster import (
+    Cluster,
+    SimNode,
+    eventually,
+    propose_until_done,
+    running_cluster,
+)
 from trioraft import GroupConfig, PeerLiveness, TransferRefusedError
 from trioraft.group import driver_of
 from trioraft.manager._balance import hand_over, plan_balance
-
-from .cluster import Cluster, SimNode, eventually, propose_until_done, running_cluster
 
 
 async def leader_and_others(cluster: Cluster) -> tuple[SimNode, list[SimNode]]:

@@ -11,11 +11,10 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.support.manager.cluster import Cluster, eventually, running_cluster
 from trioraft import ReplicaMismatch
 from trioraft.core._roles import become_follower
 from trioraft.group import driver_of
-
-from .cluster import Cluster, eventually, running_cluster
 
 
 @asynccontextmanager

@@ -14,13 +14,12 @@ import pytest
 import trio
 
 import trioraft
-from tests import progress
-from tests.children import living_child
-from tests.transport.kit import Caller
+from tests.support import progress
+from tests.support.children import living_child
+from tests.support.manager.cluster import Journal
+from tests.support.transport.kit import Caller
 from trioraft.transport import Address
 from trioraft.wire import Hello, decode_welcome, encode_hello
-
-from .cluster import Journal
 
 
 @pytest.mark.processes

@@ -9,11 +9,10 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.support.manager.cluster import BASE, Cluster, slow
 from trioraft import GroupConfig
 from trioraft.storage import SimulatedDisk
 from trioraft.testing.storage_suite._disk_tests import files_of
-
-from .cluster import BASE, Cluster, slow
 
 
 async def shown(cluster: Cluster) -> list[object]:

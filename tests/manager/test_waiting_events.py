@@ -10,12 +10,11 @@ import pytest
 import trio
 import trio.testing
 
-from tests.clocks import jump
+from tests.support.manager.cluster import Journal, running_cluster
+from tests.support.plugins.clocks import jump
 from trioraft import GroupFailed, MultiRaftConfig, OutcomeUnknownError
 from trioraft.core import AppendEntriesReply
 from trioraft.group import driver_of
-
-from .cluster import Journal, running_cluster
 
 H = MultiRaftConfig().heartbeat_interval
 

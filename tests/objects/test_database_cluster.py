@@ -15,15 +15,14 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.client.kit import connect
-from tests.manager.cluster import Cluster, SimNode, eventually, running_cluster
+from tests.support.client.kit import connect
+from tests.support.manager.cluster import Cluster, SimNode, eventually, running_cluster
+from tests.support.objects import kit
 from trioraft import ConfigError, GroupConfig, MultiRaftConfig
 from trioraft.group import _applier, driver_of
 from trioraft.objects import ReplicatedDatabase, command, query
 from trioraft.objects._sqlite import _connection, _store
 from trioraft.testing import TimedCall, find_violation
-
-from . import kit
 
 
 class Orders(ReplicatedDatabase):

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 import trioraft
-from tests.manager.cluster import eventually
+from tests.support.manager.cluster import eventually
 from trioraft import ConfigError, MultiRaftConfig, RaftError
 from trioraft.objects import ReplicatedDatabase, _database, command, query
 from trioraft.objects._sqlite import _interrupt

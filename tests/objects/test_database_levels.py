@@ -15,7 +15,7 @@ import pytest
 import trio
 
 import trioraft
-from tests.manager.cluster import eventually
+from tests.support.manager.cluster import eventually
 from trioraft._features import FEATURE_LEVEL
 from trioraft.objects import ReplicatedDatabase, calls_of
 from trioraft.testing import LocalObject

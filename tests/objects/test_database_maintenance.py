@@ -13,8 +13,8 @@ import pytest
 import trio
 import trio.testing
 
-from tests.client.kit import connect
-from tests.manager.cluster import Cluster, running_cluster
+from tests.support.client.kit import connect
+from tests.support.manager.cluster import Cluster, running_cluster
 from trioraft import (
     CommandFailedError,
     ConfigError,

@@ -16,8 +16,8 @@ from typing import Any, ClassVar
 
 import pytest
 
-from tests import progress
-from tests.compat.shared import checkout
+from tests.support import progress
+from tests.support.compat.shared import checkout
 from trioraft import CommandFailedError, ConfigError, QuotaExceededError, StorageError
 from trioraft.objects import command, query
 from trioraft.objects._sqlite import _codes, _in_memory

@@ -13,7 +13,7 @@ import pydantic
 import pytest
 
 import trioraft
-from tests.replicated.kit import OneLog
+from tests.support.replicated.kit import OneLog
 from trioraft import WireError, step
 from trioraft.objects import Map, Queue, ShardedMap, StoredValueError
 from trioraft.replicated import calls_of, logical_size, unpack

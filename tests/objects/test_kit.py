@@ -8,10 +8,9 @@ import pytest
 import trio
 import trio.testing
 
+from tests.support.objects.kit import Client, NodeKilledError, running_objects
 from trioraft import Replicated, command, query
 from trioraft.testing import TimedCall, find_violation
-
-from .kit import Client, NodeKilledError, running_objects
 
 
 class Register(Replicated):

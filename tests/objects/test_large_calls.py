@@ -8,10 +8,10 @@ import pytest
 import trio
 
 import trioraft
-from tests.atomic.kit import two_nodes
-from tests.clocks import Gate
 from tests.group.test_walks import ROWS, Item, spying
-from tests.manager.cluster import eventually
+from tests.support.atomic.kit import two_nodes
+from tests.support.manager.cluster import eventually
+from tests.support.plugins.clocks import Gate
 from trioraft import step
 from trioraft.client import _group
 from trioraft.group import _walks

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from tests.atomic.kit import two_nodes
-from tests.clocks import Gate
 from tests.group.test_walks import ROWS, Item, applier_of, returns_to_loop, spying
-from tests.manager.cluster import eventually
+from tests.support.atomic.kit import two_nodes
+from tests.support.manager.cluster import eventually
+from tests.support.plugins.clocks import Gate
 from trioraft.objects import Map, _values, _watch
 from trioraft.replicated import _methods, _replica
 

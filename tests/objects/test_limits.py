@@ -14,7 +14,8 @@ import pytest
 import trio
 import trio.testing
 
-from tests.replicated.kit import OneLog, replay, through_bytes
+from tests.support.manager.cluster import Cluster
+from tests.support.replicated.kit import OneLog, replay, through_bytes
 from trioraft import (
     CommandFailedError,
     ConfigError,
@@ -46,8 +47,6 @@ from trioraft.objects import (
 from trioraft.objects._collections import KEY_BYTES_MAX
 from trioraft.replicated import _state
 from trioraft.wire import encode_value
-
-from ..manager.cluster import Cluster
 
 
 def nested(depth: int) -> Any:

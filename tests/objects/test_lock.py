@@ -13,18 +13,17 @@ import pytest
 import trio
 import trio.testing
 
-from tests.client.kit import connect
-from tests.clocks import jump
-from tests.replicated.kit import OneLog
+from tests.support.client.kit import connect
+from tests.support.objects import kit
+from tests.support.objects.kit import Client, NodeKilledError, ObjectCluster, running_objects
+from tests.support.plugins.clocks import jump
+from tests.support.replicated.kit import OneLog
 from trioraft import ConfigError, GroupStoppedError, Replicated
 from trioraft._tasks import beside
 from trioraft.manager._clock import NodeClock
 from trioraft.objects import Election, Grant, LeaseLostError, Lock, Semaphore, _places
 from trioraft.objects._leases import keep_lease
 from trioraft.testing import UNKNOWN, TimedCall, find_violation
-
-from . import kit
-from .kit import Client, NodeKilledError, ObjectCluster, running_objects
 
 TTL = 4.0
 

@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 import trio
 
-from tests.client.kit import connect
 from tests.manager.test_feature_levels import machine, nodes
+from tests.support.client.kit import connect
 from trioraft import ConfigError, VersionError
 from trioraft.objects import (
     Call,

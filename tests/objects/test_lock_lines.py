@@ -11,9 +11,10 @@ import pytest
 import trio
 import trio.testing
 
-from tests.client.kit import connect
 from tests.manager.test_feature_levels import nodes
-from tests.replicated.kit import OneLog, through_bytes
+from tests.support.client.kit import connect
+from tests.support.objects.kit import NodeKilledError, ObjectCluster
+from tests.support.replicated.kit import OneLog, through_bytes
 from trioraft import ConfigError, Replicated, command
 from trioraft.manager._clock import NodeClock
 from trioraft.objects import (
@@ -28,7 +29,6 @@ from trioraft.objects import (
 from trioraft.objects._acquiring import _Request
 from trioraft.testing import raft_cluster
 
-from .kit import NodeKilledError, ObjectCluster
 from .test_lock import locks
 
 TTL = 4.0

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import trio
 
-from tests.replicated.kit import OneLog
+from tests.support.replicated.kit import OneLog
 from trioraft import (
     ConfigError,
     MemoryNetwork,

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from tests.objects.test_map import changes_of
-from tests.replicated.kit import OneLog, through_bytes
+from tests.support.replicated.kit import OneLog, through_bytes
 from trioraft import ConfigError, QuotaExceededError, VersionError, WireError
 from trioraft.client._group import RemoteGroup
 from trioraft.group import LocalGroup

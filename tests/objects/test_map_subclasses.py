@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from tests.objects.test_map import changes_of
-from tests.replicated.kit import OneLog, through_bytes
+from tests.support.replicated.kit import OneLog, through_bytes
 from trioraft import ConditionFailedError, ConfigError, QuotaExceededError, command, query, step
 from trioraft.objects import Map, MapContents, ShardedMap, calls_of
 from trioraft.testing import check, raft_cluster

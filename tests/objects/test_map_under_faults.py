@@ -11,11 +11,10 @@ import pytest
 import trio
 import trio.testing
 
-from tests.client.kit import connect
+from tests.support.client.kit import connect
+from tests.support.objects.kit import Client, NodeKilledError, ObjectCluster, running_objects
 from trioraft.objects import Change, Map
 from trioraft.testing import TimedCall, find_violation
-
-from .kit import Client, NodeKilledError, ObjectCluster, running_objects
 
 SEEDS = int(os.environ.get("OBJECT_SEEDS", "3"))
 """The number of seeds to run."""

@@ -10,16 +10,15 @@ import pytest
 import trio
 import trio.testing
 
-from tests.client.kit import connect
-from tests.clocks import jump
-from tests.replicated.kit import OneLog
+from tests.support.client.kit import connect
+from tests.support.objects.kit import Client, NodeKilledError, ObjectCluster, running_objects
+from tests.support.plugins.clocks import jump
+from tests.support.replicated.kit import OneLog
 from trioraft import ConfigError, GroupStoppedError, OutcomeUnknownError, ResultError
 from trioraft._errors import LostResultError
 from trioraft.objects import Job, LeaseLostError, Queue, QueueFullError, _queue
 from trioraft.sessions import Session
 from trioraft.testing import UNKNOWN
-
-from .kit import Client, NodeKilledError, ObjectCluster, running_objects
 
 
 @asynccontextmanager

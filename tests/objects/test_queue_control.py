@@ -8,8 +8,8 @@ from decimal import Decimal
 import pytest
 import trio
 
-from tests.client.kit import connect
 from tests.manager.test_feature_levels import machine, nodes
+from tests.support.client.kit import connect
 from trioraft import ConfigError, NotLeaderError, VersionError
 from trioraft.client._group import RemoteGroup
 from trioraft.objects import (

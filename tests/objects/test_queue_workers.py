@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import trio
 
-from tests.replicated.kit import OneLog
+from tests.support.replicated.kit import OneLog
 from trioraft import ConfigError, GroupConfig, command, connect
 from trioraft.objects import Job, Queue
 from trioraft.objects._dispatch import LogClock

@@ -11,15 +11,14 @@ import pytest
 import trio
 import trio.testing
 
-from tests.replicated.kit import OneLog, through_bytes
+from tests.support.client.kit import connect
+from tests.support.manager.cluster import eventually, running_cluster
+from tests.support.replicated.kit import OneLog, through_bytes
 from trioraft import ConfigError, QuotaExceededError, command
 from trioraft.objects import Map, Queue, Set, ShardedMap, SortedDict
 from trioraft.objects._history import CHANGES_BYTES_MAX
 from trioraft.testing import raft_cluster
 from trioraft.wire import encode_value
-
-from ..client.kit import connect
-from ..manager.cluster import eventually, running_cluster
 
 
 def restored(machine: Any) -> Any:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.client.kit import connect
+from tests.support.client.kit import connect
 from trioraft import Replicated, command, query
 from trioraft.objects import Lock, Queue
 

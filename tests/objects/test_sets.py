@@ -9,12 +9,11 @@ import pytest
 import trio
 import trio.testing
 
-from tests.replicated.kit import OneLog
+from tests.support.objects.kit import Client, running_objects
+from tests.support.replicated.kit import OneLog
 from trioraft import ConfigError
 from trioraft.objects import Counter, Set
 from trioraft.testing import TimedCall, find_violation
-
-from .kit import Client, running_objects
 
 
 async def test_a_counter_counts_within_64_bits() -> None:

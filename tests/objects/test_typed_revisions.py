@@ -11,8 +11,8 @@ import msgspec
 import pydantic
 import pytest
 
-from tests.replicated.kit import OneLog
-from tests.replicated.typed_values import assert_same
+from tests.support.replicated.kit import OneLog
+from tests.support.replicated.typed_values import assert_same
 from trioraft import WireError
 from trioraft.objects import Map, Queue, StoredValueError
 

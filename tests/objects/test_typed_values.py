@@ -16,8 +16,8 @@ import trio
 
 import trioraft.blocking
 from tests.bridge.test_node import node
-from tests.replicated.kit import OneLog, through_bytes
-from tests.replicated.typed_values import Item, Order, State, assert_same
+from tests.support.replicated.kit import OneLog, through_bytes
+from tests.support.replicated.typed_values import Item, Order, State, assert_same
 from trioraft import ConfigError, PlacementConfig, WireError, query
 from trioraft.objects import Change, Map, Queue, ShardedMap, StoredValueError
 from trioraft.testing import raft_cluster

@@ -6,10 +6,9 @@ import pytest
 import trio
 import trio.testing
 
-from tests.client.kit import connect
+from tests.support.client.kit import connect
+from tests.support.objects.kit import running_objects
 from trioraft import ConfigError, GroupStoppedError, Replicated, command, query
-
-from .kit import running_objects
 
 
 class Register(Replicated):

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from tests.objects.test_map import changes_of
-from tests.replicated.kit import OneLog, through_bytes
+from tests.support.replicated.kit import OneLog, through_bytes
 from trioraft import NotLeaderError
 from trioraft.client._group import RemoteGroup
 from trioraft.objects import ChangesLostError, Map, _history, calls_of

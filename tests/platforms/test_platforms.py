@@ -11,8 +11,8 @@ import pytest
 import trio
 
 import trioraft
-from tests import progress
-from tests.real_node import node
+from tests.support import progress
+from tests.support.real_node import node
 from trioraft.objects import Counter, Lock, Map, Queue
 
 HERE = Path(__file__).parent
@@ -82,7 +82,7 @@ async def test_every_module_imports_on_windows_and_storage_is_rejected():
 
 NODE = """
 import sys, trio, trioraft
-from tests.real_node import node
+from tests.support.real_node import node
 from trioraft.objects import Counter, ReplicatedDatabase
 
 class Notes(ReplicatedDatabase):

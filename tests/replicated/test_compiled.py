@@ -18,13 +18,12 @@ import pydantic
 import pytest
 from hypothesis import HealthCheck, given, settings
 
+from tests.support.replicated.typed_values import annotated_values, describe
 from trioraft import WireError
 from trioraft.replicated import _body
 from trioraft.replicated._journal import check_storable
 from trioraft.replicated.values import Origin, _compiled, converter_for
 from trioraft.wire import encode_value
-
-from .typed_values import annotated_values, describe
 
 
 class Color(enum.IntEnum):

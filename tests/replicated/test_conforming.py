@@ -11,12 +11,12 @@ from uuid import UUID, uuid4
 import pydantic
 import pytest
 
-from tests.exchange.kit import Group
+from tests.support.exchange.kit import Group
+from tests.support.replicated.kit import OneLog
 from trioraft import CommandFailedError, Replicated, WireError, command, query
 from trioraft.replicated import begin_journal, call_by_name, calls_of
 from trioraft.replicated.exchange import resolve
 
-from .kit import OneLog
 from .test_finished import RUNS, Compiled, Hashed
 
 ID = UUID(int=1)

@@ -28,12 +28,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings, strategies as st
 from typing_extensions import TypeAliasType, TypedDict as ExtendedDict
 
-from tests import progress
-from trioraft import ConfigError, WireError, register_type
-from trioraft.replicated import SortedDict, converter_for, pack, unpack
-from trioraft.wire import decode_value, encode_value
-
-from .typed_values import (
+from tests.support import progress
+from tests.support.replicated.typed_values import (
     Address,
     Box,
     Color,
@@ -51,6 +47,9 @@ from .typed_values import (
     assert_same,
     kinds,
 )
+from trioraft import ConfigError, WireError, register_type
+from trioraft.replicated import SortedDict, converter_for, pack, unpack
+from trioraft.wire import decode_value, encode_value
 
 T = TypeVar("T")
 ID = UUID(int=7)

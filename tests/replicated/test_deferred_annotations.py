@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from tests import progress
+from tests.support import progress
 
 PROGRAM = """
 from dataclasses import dataclass

@@ -8,11 +8,10 @@ from typing import Any, ClassVar
 
 import pytest
 
+from tests.support.replicated.kit import OneLog, replay
 from trioraft import CommandFailedError, Replicated, command
 from trioraft._errors import TEXT_MAX
 from trioraft.replicated._methods import Call, CallCodec
-
-from .kit import OneLog, replay
 
 
 class Refused(Exception):

@@ -13,11 +13,10 @@ import pytest
 import trio
 
 import trioraft
+from tests.support.replicated.kit import OneLog, replay, through_bytes
 from trioraft import Replicated, VersionError, command, migration, query
 from trioraft.objects import ReplicatedDatabase
 from trioraft.replicated import Call, calls_of, check_call, join_group, make_stub, open_answer, pack
-
-from .kit import OneLog, replay, through_bytes
 
 
 def code(*added, states=("new",)):

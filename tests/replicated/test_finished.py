@@ -11,14 +11,13 @@ import msgspec
 import pydantic
 import pytest
 
-from tests.exchange.kit import Group, settle
+from tests.support.exchange.kit import Group, settle
+from tests.support.replicated.kit import OneLog, replay, through_bytes
 from trioraft import BusyError, CommandFailedError, Replicated, VersionError, WireError, command
 from trioraft.replicated import Call, CallCodec, calls_of, check_call, open_answer
 from trioraft.replicated.exchange import defer, size_of
 from trioraft.replicated.values import ARGUMENT, FINISHED
 from trioraft.wire import decode_value
-
-from .kit import OneLog, replay, through_bytes
 
 RUNS = []
 """Each validator below appends to this."""

@@ -11,6 +11,7 @@ import numpy as np
 import pydantic
 import pytest
 
+from tests.support.replicated.kit import OneLog, through_bytes
 from trioraft import Replicated, WireError, command, query
 from trioraft.objects import Map, Queue, StoredValueError
 from trioraft.replicated import CallCodec, calls_of, open_answer, unpack
@@ -18,8 +19,6 @@ from trioraft.replicated._results import encode_result
 from trioraft.replicated.exchange import defer
 from trioraft.replicated.values import ARGUMENT, FINISHED, Copier
 from trioraft.wire import decode_value
-
-from .kit import OneLog, through_bytes
 
 RUNS = []
 """Each validator below appends to this."""

@@ -20,7 +20,8 @@ import pydantic
 import pytest
 from pydantic import IPvAnyAddress, IPvAnyInterface, IPvAnyNetwork, SecretBytes, SecretStr
 
-from tests import progress
+from tests.support import progress
+from tests.support.replicated.kit import OneLog, replay, through_bytes
 from trioraft import RaftError, Replicated, VersionError, WireError, command, query, register_type
 from trioraft.objects import Counter, Map, _values
 from trioraft.replicated import Call, call_by_name, calls_of, check_call, converter_for
@@ -29,8 +30,6 @@ from trioraft.testing._arguments import show_arguments
 from trioraft.testing._examples import draw
 from trioraft.testing.cluster._history import describe
 from trioraft.wire import encode_value
-
-from .kit import OneLog, replay, through_bytes
 
 VALUES = [
     (Path, Path("/a/b.txt"), "/a/b.txt"),

@@ -10,8 +10,9 @@ import pytest
 import trio
 import trio.testing
 
-from tests.client.kit import connect
-from tests.manager.cluster import eventually, running_cluster
+from tests.support.client.kit import connect
+from tests.support.manager.cluster import eventually, running_cluster
+from tests.support.replicated.kit import OneLog, replay, through_bytes
 from trioraft import (
     CommandFailedError,
     ConfigError,
@@ -23,8 +24,6 @@ from trioraft import (
 )
 from trioraft.objects import Call, CallCodec, Map, ReplicatedDatabase, SortedDict
 from trioraft.testing import LocalObject, PropertyViolation, check, raft_cluster
-
-from .kit import OneLog, replay, through_bytes
 
 
 class Bank1(Replicated):

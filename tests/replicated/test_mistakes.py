@@ -7,11 +7,10 @@ import inspect
 
 import pytest
 
+from tests.support.replicated.kit import OneLog
 from trioraft import Replicated, command
 from trioraft.objects import SortedDict
 from trioraft.replicated import calls_of, join_group, make_stub
-
-from .kit import OneLog
 
 SUBCLASSES = []
 

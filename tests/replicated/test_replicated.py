@@ -13,6 +13,7 @@ import attrs
 import pytest
 import trio
 
+from tests.support.replicated.kit import OneLog
 from trioraft import (
     ApplyContext,
     CommandFailedError,
@@ -26,8 +27,6 @@ from trioraft import (
     query,
 )
 from trioraft.objects import check_replicated
-
-from .kit import OneLog
 
 
 class Full(Exception):

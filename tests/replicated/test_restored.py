@@ -6,9 +6,8 @@ from typing import Any
 
 import pytest
 
+from tests.support.replicated.kit import OneLog, through_bytes
 from trioraft import ConfigError, Replicated, WireError, command
-
-from .kit import OneLog, through_bytes
 
 
 class Store(Replicated):

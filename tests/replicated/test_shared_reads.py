@@ -7,7 +7,7 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.manager.cluster import eventually
+from tests.support.manager.cluster import eventually
 from trioraft import BusyError, GroupConfig, QueryFailedError, command, query
 from trioraft.client._group import RemoteGroup
 from trioraft.replicated import _batches, calls_of

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.replicated.kit import OneLog, through_bytes
+from tests.support.replicated.kit import OneLog, through_bytes
 from trioraft import Replicated, command
 from trioraft.objects import SortedDict
 from trioraft.replicated.values import _values

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 import trio
 
-from tests.tools.batches import counting_batches
+from tests.support.replicated.batch_counts import counting_batches
 from trioraft import (
     BusyError,
     GroupConfig,

@@ -9,12 +9,11 @@ import attrs
 import pytest
 from hypothesis import given, strategies as st
 
+from tests.support.replicated.kit import OneLog, through_bytes
 from trioraft import ConfigError, Replicated, SnapshotError, VersionError, WireError, command
 from trioraft.replicated.values import Copier
 from trioraft.replicated.values._values import pack, unpack
 from trioraft.wire import decode_value, encode_value
-
-from .kit import OneLog, through_bytes
 
 
 class Store(Replicated):

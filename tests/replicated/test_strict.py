@@ -15,7 +15,7 @@ import msgspec
 import pydantic
 import pytest
 
-from tests.replicated.kit import OneLog, replay, through_bytes
+from tests.support.replicated.kit import OneLog, replay, through_bytes
 from trioraft import (
     ApplyContext,
     CommandFailedError,

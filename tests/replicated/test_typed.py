@@ -17,13 +17,12 @@ import pydantic
 import pytest
 
 import trioraft
+from tests.support.replicated.kit import OneLog, replay, through_bytes
 from trioraft import Replicated, command, query
 from trioraft.objects import SortedDict
 from trioraft.replicated import Call, call_by_name, calls_of, check_call
 from trioraft.replicated.values._conversion import register_type
 from trioraft.wire import encode_value
-
-from .kit import OneLog, replay, through_bytes
 
 if TYPE_CHECKING:
     from fractions import Fraction

@@ -4,8 +4,8 @@ from decimal import Decimal
 
 import pytest
 
-from tests.client.kit import connect
 from tests.manager.test_feature_levels import machine, nodes
+from tests.support.client.kit import connect
 from trioraft import Replicated, VersionError, command
 
 

@@ -20,15 +20,14 @@ import trio
 from hypothesis import HealthCheck, Phase, example, given, settings, strategies as st
 
 import trioraft
-from tests.cli.kit import run
+from tests.support.cli.kit import run
+from tests.support.replicated.typed_values import annotated_values, assert_same
 from tests.testing.test_typed_values import Coupon, Delivery, Order, State, an_order
 from trioraft import GroupConfig, Replicated, command, query
 from trioraft.cli._backup import back_up
 from trioraft.client import connect_node
 from trioraft.group import driver_of
 from trioraft.testing import RaftCluster, raft_cluster
-
-from .typed_values import annotated_values, assert_same
 
 NODES = (1, 2, 3)
 

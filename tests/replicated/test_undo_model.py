@@ -20,7 +20,7 @@ import pydantic
 import pytest
 
 import trioraft
-from tests.replicated.kit import replay, through_bytes
+from tests.support.replicated.kit import replay, through_bytes
 from trioraft import ApplyContext, Replicated, command
 from trioraft.objects import SortedDict
 from trioraft.replicated import Call, CallCodec, begin_journal, calls_of, is_refusal

@@ -19,10 +19,9 @@ import pytest
 import trio
 
 import trioraft
+from tests.support.replicated.kit import OneLog
 from trioraft import CommandFailedError, Replicated, StateMachine, _bad_arguments, command
 from trioraft.objects import ReplicatedDatabase
-
-from .kit import OneLog
 
 UTC_FILE = b"TZif" + bytes(32) + (1).to_bytes(4) + (4).to_bytes(4) + bytes(6) + b"UTC\0"
 

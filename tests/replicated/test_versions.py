@@ -8,11 +8,10 @@ import pytest
 import trio
 import trio.testing
 
-from tests.manager.cluster import Cluster, SimNode, eventually, propose_until_done
+from tests.support.manager.cluster import Cluster, SimNode, eventually, propose_until_done
+from tests.support.replicated.kit import OneLog, replay, through_bytes
 from trioraft import GroupStoppedError, Replicated, VersionError, WireError, command, query
 from trioraft.wire import decode_value, encode_value
-
-from .kit import OneLog, replay, through_bytes
 
 
 class Ledger(Replicated):

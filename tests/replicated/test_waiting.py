@@ -8,6 +8,8 @@ import pytest
 import trio
 
 import trioraft
+from tests.support.client.kit import Balancer, connect
+from tests.support.manager.cluster import Cluster, address_of, eventually, running_cluster
 from trioraft import (
     BusyError,
     CommandFailedError,
@@ -32,9 +34,6 @@ from trioraft.objects import ReplicatedDatabase
 from trioraft.replicated._by_name import call_by_name
 from trioraft.testing import LocalObject, PropertyViolation, raft_cluster, simulate
 from trioraft.transport import Caller, _memory
-
-from ..client.kit import Balancer, connect
-from ..manager.cluster import Cluster, address_of, eventually, running_cluster
 
 RUNS = Counter()
 

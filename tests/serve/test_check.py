@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.certificates import Mint
-from tests.cli.kit import run
-from tests.serve.kit import MINIMAL, SHOP, write
+from tests.support.certificates import Mint
+from tests.support.cli.kit import run
+from tests.support.serve.kit import MINIMAL, SHOP, write
 from trioraft.serve import load_config
 
 

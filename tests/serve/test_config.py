@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.serve.kit import MINIMAL, SHOP, load, rejection, write
+from tests.support.serve.kit import MINIMAL, SHOP, load, rejection, write
 from trioraft import GroupConfig, MultiRaftConfig, Rights, TlsConfig
 from trioraft.objects import Counter, Election, Lock, Map, Queue, Set
 from trioraft.serve import load_config

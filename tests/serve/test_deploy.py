@@ -8,9 +8,9 @@ import pytest
 
 import trioraft
 from examples.launcher.ports import free_ports
-from tests import progress
-from tests.serve.kit import write
 from tests.serve.test_process import start, status_of  # noqa: F401  # `start` is a fixture
+from tests.support import progress
+from tests.support.serve.kit import write
 from trioraft.storage._replay_file import decode_records
 
 pytestmark = pytest.mark.processes

@@ -6,9 +6,9 @@ import pytest
 import trio
 
 from examples.launcher.ports import free_ports
-from tests.cli.kit import run
 from tests.manager.test_new_nodes import live_peers, until
-from tests.serve.kit import rejection
+from tests.support.cli.kit import run
+from tests.support.serve.kit import rejection
 from trioraft import ConfigError, load_config, open_node
 
 JOINING = {

@@ -14,7 +14,7 @@ import trio
 import trustme
 
 import trioraft
-from tests.serve.kit import ALONE, write
+from tests.support.serve.kit import ALONE, write
 from trioraft.objects import Map
 
 pytestmark = pytest.mark.real

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.cli.kit import run
-from tests.serve.kit import ALONE, load, rejection, write
+from tests.support.cli.kit import run
+from tests.support.serve.kit import ALONE, load, rejection, write
 from trioraft.serve import load_config, open_node
 
 

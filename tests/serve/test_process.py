@@ -20,9 +20,9 @@ import pytest
 
 import trioraft
 from examples.launcher.ports import free_ports
-from tests import progress
-from tests.certificates import Mint
-from tests.serve.kit import ALONE, SHOP, write
+from tests.support import progress
+from tests.support.certificates import Mint
+from tests.support.serve.kit import ALONE, SHOP, write
 from trioraft.serve._logs import JsonFormatter
 from trioraft.serve._systemd import notify, watchdog_interval
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.group.snapshots.taking_kit import Caller
+from tests.support.group.taking_kit import Caller
 from trioraft.sessions._waiter import IndexWaiters
 
 

@@ -9,8 +9,8 @@ import pytest
 import trio
 import trio.testing
 
-from tests.manager.cluster import Journal, running_cluster
 from tests.manager.test_reads import leader_and_other
+from tests.support.manager.cluster import Journal, running_cluster
 from trioraft import ApplyContext, ConfigError, ResultError
 from trioraft.sessions._session_table import (
     SessionTable,

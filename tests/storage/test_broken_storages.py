@@ -8,8 +8,8 @@ from typing import Any
 import attrs
 import pytest
 
-from tests.storage import plain_storage
-from tests.storage.plain_storage import LogState, MemoryGroup, MemorySnapshots, PlainStorage
+from tests.support.storage import plain_storage
+from tests.support.storage.plain_storage import LogState, MemoryGroup, MemorySnapshots, PlainStorage
 from trioraft._errors import RaftError
 from trioraft._types import NOTHING, EntryId
 from trioraft.core import HardState

@@ -10,7 +10,7 @@ import pytest
 import trio
 import trio.testing
 
-from tests.storage.kit import (
+from tests.support.storage.kit import (
     FIRST,
     G1,
     G2,

@@ -14,7 +14,7 @@ import pytest
 import trio
 import trio.testing
 
-from tests.storage.cleaning import (
+from tests.support.storage.cleaning import (
     History,
     Moment,
     check,
@@ -24,7 +24,7 @@ from tests.storage.cleaning import (
     snapshot_bytes,
     wal,
 )
-from tests.storage.kit import (
+from tests.support.storage.kit import (
     BASE,
     G1,
     G2,

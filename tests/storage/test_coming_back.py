@@ -9,8 +9,8 @@ import pytest
 import trio
 import trio.testing
 
-from tests.storage.cleaning import History, check_removals, wal
-from tests.storage.kit import (
+from tests.support.storage.cleaning import History, check_removals, wal
+from tests.support.storage.kit import (
     BASE,
     FIRST,
     G1,

@@ -11,7 +11,7 @@ import pytest
 import trio
 import trio.testing
 
-from tests.storage.kit import (
+from tests.support.storage.kit import (
     BASE,
     FIRST,
     G1,

@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from tests.conformance.tables import Case, table
-from tests.storage.kit import (
+from tests.support.conformance.tables import Case, table
+from tests.support.storage.kit import (
     FIRST,
     G1,
     LOG,

@@ -13,7 +13,7 @@ import random
 import attrs
 import pytest
 
-from tests.storage.kit import (
+from tests.support.storage.kit import (
     Found,
     Group,
     entries,

@@ -13,7 +13,7 @@ import pytest
 import trio
 import trio.testing
 
-from tests.children import needs_proc, open_here, open_in_child
+from tests.support.children import needs_proc, open_here, open_in_child
 from trioraft.observe import Repeats
 from trioraft.storage import DiskCall, NoSpaceError, RealDisk, SimulatedDisk, _disk, _disk_thread
 from trioraft.storage._disk import Disk

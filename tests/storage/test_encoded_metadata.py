@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.storage.kit import LOG, Group, entries, found_on, hold, record, serving, wal
+from tests.support.storage.kit import LOG, Group, entries, found_on, hold, record, serving, wal
 from trioraft._types import GroupId, GroupKey
 from trioraft.core import HardState
 from trioraft.storage import SimulatedDisk, WalStorage, _metadata_index as encoded_rows_module

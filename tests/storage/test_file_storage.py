@@ -15,7 +15,7 @@ import pytest
 import trio
 import trio.testing
 
-from tests.storage.kit import slow
+from tests.support.storage.kit import slow
 from trioraft._errors import (
     ConfigError,
     CorruptLogError,

@@ -13,7 +13,7 @@ import attrs
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from tests.storage.kit import (
+from tests.support.storage.kit import (
     FIRST,
     G1,
     G2,

@@ -10,7 +10,7 @@ import attrs
 import pytest
 import trio
 
-from tests.storage.kit import (
+from tests.support.storage.kit import (
     FIRST,
     LOG,
     Group,

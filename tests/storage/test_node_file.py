@@ -16,7 +16,16 @@ import pytest
 import trio
 import trio.testing
 
-from tests.storage.kit import FIRST, G1, found_on, record, serving, start_group, state_of, wal
+from tests.support.storage.kit import (
+    FIRST,
+    G1,
+    found_on,
+    record,
+    serving,
+    start_group,
+    state_of,
+    wal,
+)
 from trioraft._errors import ConfigError, CorruptLogError, InvariantError, StorageError
 from trioraft.storage import (
     DiskCall,

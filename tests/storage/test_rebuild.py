@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from tests.storage.kit import BASE, G1, G2, G3, Group, entries, start_group, state_of, wal
+from tests.support.storage.kit import BASE, G1, G2, G3, Group, entries, start_group, state_of, wal
 from trioraft._errors import StorageError
 from trioraft._types import NOTHING, EntryId, GroupKey, Member
 from trioraft.core import Compaction, Configuration, EntryKind, HardState

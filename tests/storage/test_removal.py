@@ -10,8 +10,8 @@ import pytest
 import trio
 import trio.testing
 
-from tests.storage.cleaning import History, check_removals, cleaning, found_by, wal
-from tests.storage.kit import (
+from tests.support.storage.cleaning import History, check_removals, cleaning, found_by, wal
+from tests.support.storage.kit import (
     BASE,
     FIRST,
     G1,

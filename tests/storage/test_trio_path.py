@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 import trio
 
-from tests import progress
-from tests.storage.kit import G1, G2, serving, start_group
+from tests.support import progress
+from tests.support.storage.kit import G1, G2, serving, start_group
 from trioraft import StorageError
 from trioraft._types import EntryId
 from trioraft.core import HardState

@@ -10,7 +10,17 @@ import pytest
 import trio
 import trio.testing
 
-from tests.storage.kit import FIRST, G1, LOG, Group, found_on, read, serving, start_group, wal
+from tests.support.storage.kit import (
+    FIRST,
+    G1,
+    LOG,
+    Group,
+    found_on,
+    read,
+    serving,
+    start_group,
+    wal,
+)
 from trioraft.storage import (
     DiskCall,
     SimulatedDisk,

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests import progress
+from tests.support import progress
 from trioraft.objects import Counter
 from trioraft.testing import raft_cluster
 

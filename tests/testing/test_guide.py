@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import trioraft
-from tests import progress
+from tests.support import progress
 
 ROOT = Path(trioraft.__file__).parents[1]
 PAGE = Path(__file__).parents[2] / "docs" / "testing.md"

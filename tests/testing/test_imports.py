@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests import progress
+from tests.support import progress
 
 ROOT = Path(__file__).parents[2]
 PLUGIN = "trioraft.testing.plugin"

@@ -10,6 +10,8 @@ import pytest
 import trio
 
 import trioraft
+from tests.support.testing import programs
+from tests.support.testing.programs import Account, Shop, Stock
 from trioraft import ConfigError, TransactionAbortedError, step
 from trioraft.objects import Queue
 from trioraft.replicated import Replicated
@@ -25,9 +27,6 @@ from trioraft.testing import (
     raft_cluster,
     simulate,
 )
-
-from . import programs
-from .programs import Account, Shop, Stock
 
 SHOP = {"shop": Shop, "stock": Stock}
 BANK = {1: Account, 2: Account}

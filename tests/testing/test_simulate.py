@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import trio
 
-from tests import progress
+from tests.support import progress
 from trioraft import ConfigError, GroupConfig, Replicated, command, query
 from trioraft.testing import PropertyViolation, simulate
 from trioraft.testing.cluster import _simulate, _world

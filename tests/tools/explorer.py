@@ -29,7 +29,7 @@ from typing import Any, Final, NamedTuple, get_args
 
 import attrs
 
-from tests.ports import Noted
+from tests.support.core.ports import Noted
 from trioraft._types import NEVER, EntryId, Index, NodeId, Term
 from trioraft.core import (
     Applied,

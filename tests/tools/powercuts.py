@@ -43,7 +43,7 @@ def main() -> int:
     print(f"recoveries and new directories: {time.monotonic() - begin:.0f} s", flush=True)
     for seed in range(arguments.first, arguments.first + arguments.seeds):
         for tests in (Wal(), Files()):
-            tests.seeds = range(seed, seed + 1)
+            tests.support.plugins.seeds = range(seed, seed + 1)
             trio.run(tests.test_a_power_cut_at_every_file_operation)
             trio.run(tests.test_a_power_cut_at_every_file_operation_of_a_return)
             trio.run(tests.test_power_cuts_at_every_file_operation_of_a_start)

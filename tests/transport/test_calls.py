@@ -14,7 +14,7 @@ import trio
 import trio.testing
 from trio.testing import wait_all_tasks_blocked
 
-from tests.transport.kit import FakeReceiver, identity
+from tests.support.transport.kit import FakeReceiver, identity
 from trioraft import (
     BusyError,
     ChangeRefusedError,

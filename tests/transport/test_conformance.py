@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.certificates import Mint
+from tests.support.certificates import Mint
 from trioraft.testing import Endpoint, TransportSuite
 from trioraft.transport import (
     Credentials,

@@ -8,8 +8,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.children import needs_proc, open_here, open_in_child
-from tests.real_node import node
+from tests.support.children import needs_proc, open_here, open_in_child
+from tests.support.real_node import node
 from trioraft.objects import Counter
 from trioraft.transport import Address, close_in_children, open_stream
 

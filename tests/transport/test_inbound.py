@@ -10,8 +10,8 @@ import pytest
 import trio
 from trio.testing import lockstep_stream_pair, wait_all_tasks_blocked
 
-from tests.transport.kit import FakeReceiver, vote
-from tests.wire.samples import encode_messages
+from tests.support.transport.kit import FakeReceiver, vote
+from tests.support.wire_samples import encode_messages
 from trioraft.observe import Repeats
 from trioraft.transport import RpcServerConfig
 from trioraft.transport._contract import InboundCounters

@@ -11,7 +11,7 @@ import trio
 import trio.testing
 from trio.testing import MockClock
 
-from tests.transport.kit import (
+from tests.support.transport.kit import (
     FakeReceiver,
     SnapshotTaker,
     append,

@@ -10,7 +10,7 @@ import pytest
 import trio
 import trio.testing
 
-from tests.transport.kit import append, pulse
+from tests.support.transport.kit import append, pulse
 from trioraft._types import GroupKey
 from trioraft.observe import Repeats
 from trioraft.transport._outbox import Outbox, Overflow, SendRound

@@ -15,8 +15,8 @@ import trio
 import trio.testing
 from aioquic.quic.connection import QuicConnection
 
-from tests.certificates import Mint
-from tests.transport.kit import Caller, pair, until, vote
+from tests.support.certificates import Mint
+from tests.support.transport.kit import Caller, pair, until, vote
 from tests.transport.test_tls import node, refusals
 from trioraft.transport import QuicAddress, RpcServerConfig, open_stream, parse_address, quic
 from trioraft.transport.quic import _dialler, _listener, _stream

@@ -15,8 +15,18 @@ from typing import Any, Self
 import pytest
 import trio
 
-from tests.transport.kit import LOCAL, Caller, Node, append, identity, pair, pulse, until, vote
-from tests.wire.samples import encode_messages
+from tests.support.transport.kit import (
+    LOCAL,
+    Caller,
+    Node,
+    append,
+    identity,
+    pair,
+    pulse,
+    until,
+    vote,
+)
+from tests.support.wire_samples import encode_messages
 from trioraft import TransportError
 from trioraft.transport import (
     RpcServer,
@@ -408,7 +418,7 @@ async def test_newer_incarnation_closes_all_connections_of_the_older_one() -> No
 
 
 async def test_max_connections_per_addr_of_one_peer() -> None:
-    from tests.transport.kit import SnapshotTaker
+    from tests.support.transport.kit import SnapshotTaker
 
     node = Node(
         identity(2), receiver=SnapshotTaker(), server=server_config(max_connections_per_addr=3)

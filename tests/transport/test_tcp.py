@@ -19,9 +19,9 @@ import pytest
 import trio
 import trio.testing
 
-from tests.children import needs_proc, open_here, open_in_child
-from tests.clocks import jump
-from tests.transport.kit import (
+from tests.support.children import needs_proc, open_here, open_in_child
+from tests.support.plugins.clocks import jump
+from tests.support.transport.kit import (
     LOCAL,
     Caller,
     FakeReceiver,

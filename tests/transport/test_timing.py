@@ -12,7 +12,7 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from tests.transport.kit import LOCAL, Cable, Node, append, identity, pulse, vote
+from tests.support.transport.kit import LOCAL, Cable, Node, append, identity, pulse, vote
 from trioraft._types import GroupKey
 from trioraft._wakeup import Wakeup
 from trioraft.transport import RpcServerConfig, TcpTransportConfig

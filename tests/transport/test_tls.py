@@ -18,8 +18,8 @@ import trio.testing
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import dsa
 
-from tests.certificates import CLIENT, SERVER, Mint
-from tests.transport.kit import (
+from tests.support.certificates import CLIENT, SERVER, Mint
+from tests.support.transport.kit import (
     LOCAL,
     Caller,
     Node,

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 import trio
 
-from tests.children import fork
-from tests.transport.kit import (
+from tests.support.children import fork
+from tests.support.transport.kit import (
     FakeReceiver,
     Node,
     SnapshotTaker,

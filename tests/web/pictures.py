@@ -10,8 +10,8 @@ import trio
 import trio.testing  # for the cluster
 
 import trioraft
-from tests.manager.cluster import Cluster
-from tests.web.browser import open_browser
+from tests.support.manager.cluster import Cluster
+from tests.support.web.browser import open_browser
 
 DOCS = Path(__file__).parents[2] / "docs"
 GROUPS = 60

@@ -9,9 +9,9 @@ from urllib.parse import urlencode
 import pytest
 import trio
 
-from tests.manager.cluster import eventually
 from tests.manager.placement.test_placement import Jobs, directory_of, placing, settle
-from tests.web.kit import ask, open_node, value_of
+from tests.support.manager.cluster import eventually
+from tests.support.web.kit import ask, open_node, value_of
 from trioraft import Role, RoleChanged
 from trioraft._types import DIRECTORY
 from trioraft.manager import _listing, event_history_of

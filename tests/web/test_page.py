@@ -13,8 +13,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.manager.cluster import Cluster, Journal, propose_until_done
-from tests.web.browser import Browser, open_browser
+from tests.support.manager.cluster import Cluster, Journal, propose_until_done
+from tests.support.web.browser import Browser, open_browser
 from trioraft import OutcomeUnknownError
 
 WITHIN = 3.0

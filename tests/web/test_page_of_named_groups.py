@@ -8,9 +8,9 @@ import pytest
 import trio
 
 import trioraft
-from tests.manager.cluster import Cluster, eventually
 from tests.manager.placement.test_placement import Jobs
-from tests.web.browser import Browser, open_browser
+from tests.support.manager.cluster import Cluster, eventually
+from tests.support.web.browser import Browser, open_browser
 from trioraft.manager import group_report
 
 NAME = "<img src=x onerror=alert(1)>" + "x" * 80

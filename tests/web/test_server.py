@@ -17,7 +17,7 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 
 import trioraft
-from tests.web.kit import open_node
+from tests.support.web.kit import open_node
 from trioraft.web import _server
 from trioraft.web._site import STREAMS_MAX
 

@@ -13,8 +13,8 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.manager.cluster import eventually, running_cluster
-from tests.web.kit import ask, open_node, value_of
+from tests.support.manager.cluster import eventually, running_cluster
+from tests.support.web.kit import ask, open_node, value_of
 from trioraft.web._site import COUNTERS, STREAMS_MAX, EventStream, Request, Site
 
 TOKEN = "a token of the test"

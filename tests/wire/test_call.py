@@ -9,8 +9,8 @@ import pytest
 from hypothesis import strategies as st
 
 import trioraft
-from tests.core.properties import for_all
-from tests.wire.samples import values
+from tests.support.properties import for_all
+from tests.support.wire_samples import values
 from trioraft import RaftError, WireError
 from trioraft.wire import (
     FRAME_HEADER_SIZE,

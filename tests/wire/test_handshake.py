@@ -10,8 +10,8 @@ import cbor2
 import pytest
 from hypothesis import strategies as st
 
-from tests.core.properties import for_all
-from tests.wire.samples import CALLER, HELLO, REFUSAL, STORE, WELCOME, hellos, welcomes
+from tests.support.properties import for_all
+from tests.support.wire_samples import CALLER, HELLO, REFUSAL, STORE, WELCOME, hellos, welcomes
 from trioraft._errors import WireError
 from trioraft.wire import (
     CLUSTER_ID_BYTES_MAX,

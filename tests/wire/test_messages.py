@@ -10,8 +10,8 @@ import attrs
 import pytest
 from hypothesis import strategies as st
 
-from tests.core.properties import for_all
-from tests.wire.samples import (
+from tests.support.properties import for_all
+from tests.support.wire_samples import (
     CONFIGURATION,
     GROUP,
     HASH,

@@ -9,8 +9,8 @@ import cbor2
 import pytest
 from hypothesis import strategies as st
 
-from tests.core.properties import for_all
-from tests.wire.samples import GROUP, PULSE, pulses
+from tests.support.properties import for_all
+from tests.support.wire_samples import GROUP, PULSE, pulses
 from trioraft._errors import InvariantError, WireError
 from trioraft._types import EntryId, GroupKey
 from trioraft.wire import PULSE_LINES_MAX, Pulse, PulseKind, PulseLine, decode_pulse, encode_pulse

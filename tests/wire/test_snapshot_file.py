@@ -17,8 +17,8 @@ import cbor2
 import pytest
 from hypothesis import strategies as st
 
-from tests.core.properties import for_all
-from tests.wire.samples import CONFIGURATION, GROUP, values
+from tests.support.properties import for_all
+from tests.support.wire_samples import CONFIGURATION, GROUP, values
 from trioraft._errors import ConfigError, InvariantError, WireError
 from trioraft._types import EntryId
 from trioraft.core import Configuration, encode_configuration

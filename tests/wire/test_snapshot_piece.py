@@ -9,8 +9,8 @@ import cbor2
 import pytest
 from hypothesis import strategies as st
 
-from tests.core.properties import for_all
-from tests.wire.samples import HASH, PIECE, SOURCE, TARGET, pieces
+from tests.support.properties import for_all
+from tests.support.wire_samples import HASH, PIECE, SOURCE, TARGET, pieces
 from trioraft._errors import WireError
 from trioraft._types import EntryId, GroupKey, Member
 from trioraft.wire import BodyKind, SnapshotPiece, body_kind, decode_piece, encode_piece

@@ -15,8 +15,8 @@ import cbor2
 import pytest
 from hypothesis import strategies as st
 
-from tests.core.properties import for_all
-from tests.wire.samples import values
+from tests.support.properties import for_all
+from tests.support.wire_samples import values
 from trioraft._errors import WireError
 from trioraft.wire import VALUE_DEPTH_MAX, decode_value, encode_value
 from trioraft.wire._value import _check, decode_strict

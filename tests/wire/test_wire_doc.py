@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.wire.samples import (
+from tests.support.wire_samples import (
     GROUP,
     HELLO,
     ME,

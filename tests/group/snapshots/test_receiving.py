@@ -11,14 +11,7 @@ import pytest
 import trio
 import trio.testing
 
-from trioraft._errors import CorruptSnapshotError, StorageError
-from trioraft._types import EntryId, GroupKey, Member
-from trioraft.core import InstallSnapshot
-from trioraft.core._replica import TERM_GAP_MAX
-from trioraft.observe import SnapshotSaved
-from trioraft.wire import SnapshotPiece
-
-from .snapshot_kit import (
+from tests.support.group.snapshot_kit import (
     AT,
     CONFIGURATION,
     FOLLOWER,
@@ -35,6 +28,12 @@ from .snapshot_kit import (
     running,
     sha256_of,
 )
+from trioraft._errors import CorruptSnapshotError, StorageError
+from trioraft._types import EntryId, GroupKey, Member
+from trioraft.core import InstallSnapshot
+from trioraft.core._replica import TERM_GAP_MAX
+from trioraft.observe import SnapshotSaved
+from trioraft.wire import SnapshotPiece
 
 DATA = make_file()
 OFFER = offer(DATA)

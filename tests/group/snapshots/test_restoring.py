@@ -10,13 +10,12 @@ from typing import Any
 import pytest
 import trio
 
+from tests.support.group.taking_kit import KEY, Gate, Recorder, Shelf, encoded, until
 from trioraft import StateMachine, StorageError
 from trioraft._errors import CorruptSnapshotError, SnapshotError
 from trioraft._types import EntryId, GroupKey
 from trioraft.group.snapshots._restoring import restore_machine
 from trioraft.sessions._session_table import SessionTable
-
-from .taking_kit import KEY, Gate, Recorder, Shelf, encoded, until
 
 AT = EntryId(2, 10)
 RECORDS = [[1, "one"], [2, "two"], [9, {"nine": [None, True, 9.5, b"9"]}]]

@@ -10,12 +10,7 @@ import pytest
 import trio
 import trio.testing
 
-from trioraft._errors import CorruptSnapshotError, StorageError, TransportError
-from trioraft._types import EntryId, GroupKey, Member
-from trioraft.core import Role, SnapshotSent
-from trioraft.wire import SnapshotAnswer, SnapshotPiece, SnapshotReply
-
-from .snapshot_kit import (
+from tests.support.group.snapshot_kit import (
     AT,
     FOLLOWER,
     LEADER,
@@ -29,6 +24,10 @@ from .snapshot_kit import (
     running,
     sha256_of,
 )
+from trioraft._errors import CorruptSnapshotError, StorageError, TransportError
+from trioraft._types import EntryId, GroupKey, Member
+from trioraft.core import Role, SnapshotSent
+from trioraft.wire import SnapshotAnswer, SnapshotPiece, SnapshotReply
 
 DATA = make_file()
 NEWER = EntryId(3, 200)

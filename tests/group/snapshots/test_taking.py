@@ -19,16 +19,7 @@ import trio
 import trio.testing
 
 import trioraft
-from trioraft import ApplyContext, GroupConfig, StateMachine, StorageError, WireError
-from trioraft._errors import SnapshotError
-from trioraft._types import EntryId
-from trioraft.core import Configuration
-from trioraft.group._host import ApplyThreads
-from trioraft.group.snapshots import _taking
-from trioraft.observe import SnapshotSaved
-from trioraft.wire import _snapshot_file
-
-from .taking_kit import (
+from tests.support.group.taking_kit import (
     KEY,
     BlockingRecorder,
     FakeCore,
@@ -42,6 +33,14 @@ from .taking_kit import (
     running,
     until,
 )
+from trioraft import ApplyContext, GroupConfig, StateMachine, StorageError, WireError
+from trioraft._errors import SnapshotError
+from trioraft._types import EntryId
+from trioraft.core import Configuration
+from trioraft.group._host import ApplyThreads
+from trioraft.group.snapshots import _taking
+from trioraft.observe import SnapshotSaved
+from trioraft.wire import _snapshot_file
 
 NO_SESSIONS = 0
 """The session count, which precedes the sessions and the state machine's records."""

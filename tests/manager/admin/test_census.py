@@ -10,8 +10,8 @@ import attrs
 import pytest
 import trio
 
-from tests.manager.cluster import Cluster, SimNode, eventually
 from tests.manager.placement.test_placement import Jobs, finish, placing, settings, settle
+from tests.support.manager.cluster import Cluster, SimNode, eventually
 from trioraft import PlacedGroup, PlacementConfig
 from trioraft.manager import node_report, why_not_ready
 from trioraft.manager.admin import _census

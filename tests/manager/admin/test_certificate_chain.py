@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from tests.manager.test_tls import opened
-from tests.web.kit import ask
+from tests.support.web.kit import ask
 from trioraft import TlsConfig
 from trioraft.manager import node_report
 from trioraft.web._site import Site

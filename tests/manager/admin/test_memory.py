@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests import progress
-from tests.web.kit import open_node
+from tests.support import progress
+from tests.support.web.kit import open_node
 from trioraft.manager import node_report
 from trioraft.manager.admin import _memory
 

@@ -12,11 +12,11 @@ import pytest
 import trio
 
 import trioraft
-from tests.clocks import Gate
 from tests.manager.admin.test_census import all_well, create, problems, restart
-from tests.manager.cluster import Cluster, Journal, SimNode, eventually, running_cluster
 from tests.manager.placement.test_placement import Jobs, placing, settings, settle
 from tests.manager.test_joining import damage
+from tests.support.manager.cluster import Cluster, Journal, SimNode, eventually, running_cluster
+from tests.support.plugins.clocks import Gate
 from trioraft.cli._status import status_lines
 from trioraft.manager import node_report
 from trioraft.manager.admin import _peer_problems, _resources

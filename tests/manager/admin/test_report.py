@@ -16,7 +16,7 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.manager.cluster import (
+from tests.support.manager.cluster import (
     Journal,
     SimNode,
     eventually,

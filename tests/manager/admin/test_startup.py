@@ -10,8 +10,9 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.clocks import Gate
-from tests.manager.cluster import (
+from tests.manager.placement.test_placement import Jobs, Notes, placing, settle
+from tests.manager.test_joining import damage
+from tests.support.manager.cluster import (
     Cluster,
     Journal,
     SimNode,
@@ -20,8 +21,7 @@ from tests.manager.cluster import (
     running_cluster,
     slow,
 )
-from tests.manager.placement.test_placement import Jobs, Notes, placing, settle
-from tests.manager.test_joining import damage
+from tests.support.plugins.clocks import Gate
 from trioraft.group import driver_of
 from trioraft.manager import node_report, why_not_ready
 from trioraft.manager.admin._startup import STALL_TIMEOUTS

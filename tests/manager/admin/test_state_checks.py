@@ -13,8 +13,8 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.clocks import Gate
-from tests.manager.cluster import Cluster, SimNode, eventually, running_cluster
+from tests.support.manager.cluster import Cluster, SimNode, eventually, running_cluster
+from tests.support.plugins.clocks import Gate
 from trioraft.group import StateCheck, driver_of
 from trioraft.manager import node_report
 from trioraft.manager.admin._checker import StateChecker

@@ -8,11 +8,11 @@ from collections.abc import Callable
 import attrs
 import trio
 
-from tests.client.kit import connect
-from tests.manager.cluster import eventually
 from tests.manager.placement.test_placement import Jobs, placing, settings, settle
 from tests.replicated.test_batches import Board
-from tests.web.kit import ask
+from tests.support.client.kit import connect
+from tests.support.manager.cluster import eventually
+from tests.support.web.kit import ask
 from trioraft import PlacementConfig
 from trioraft.cli._group_list import ranking_lines
 from trioraft.cli._status import status_lines

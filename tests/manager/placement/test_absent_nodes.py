@@ -7,8 +7,8 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from tests.client.kit import connect
-from tests.manager.cluster import Cluster, eventually
+from tests.support.client.kit import connect
+from tests.support.manager.cluster import Cluster, eventually
 from trioraft import PlacementConfig, PlacementError, Replicated, command
 from trioraft._features import FEATURE_LEVEL
 from trioraft.objects import Map

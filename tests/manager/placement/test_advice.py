@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from tests.core.harness import make_leader
+from tests.support.core.harness import make_leader
 from tests.test_advice import ROOT, SOURCES, messages
 from trioraft import GroupExistsError
 from trioraft._types import PLACED_IDS, Member

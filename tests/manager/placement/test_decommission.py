@@ -6,8 +6,8 @@ import attrs
 import pytest
 import trio
 
-from tests.client.kit import connect
-from tests.manager.cluster import Cluster, eventually
+from tests.support.client.kit import connect
+from tests.support.manager.cluster import Cluster, eventually
 from trioraft import BusyError, ConfigError, NotLeaderError, PlacementConfig, PlacementError
 from trioraft.manager.placement._directory import DIRECTORY
 from trioraft.manager.service import NodeService

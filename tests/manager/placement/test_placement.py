@@ -10,8 +10,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.client.kit import connect
-from tests.manager.cluster import Cluster, SimNode, eventually, slow
+from tests.support.client.kit import connect
+from tests.support.manager.cluster import Cluster, SimNode, eventually, slow
 from trioraft import MultiRaftConfig, PlacedGroup, PlacementConfig, Replicated, Rights, command
 from trioraft.manager.placement._directory import DIRECTORY, Directory
 from trioraft.manager.service import NodeService

@@ -7,7 +7,7 @@ import itertools
 import pytest
 import trio
 
-from tests.manager.cluster import eventually
+from tests.support.manager.cluster import eventually
 from trioraft import PlacementConfig, QuotaExceededError, Replicated, command
 from trioraft.manager.placement._reconciler import Reconciler
 from trioraft.objects import Counter, Map, Queue, Set, library_method

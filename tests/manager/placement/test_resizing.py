@@ -8,8 +8,8 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from tests.client.kit import connect
-from tests.manager.cluster import Cluster, eventually
+from tests.support.client.kit import connect
+from tests.support.manager.cluster import Cluster, eventually
 from trioraft import PlacementError
 from trioraft.group import driver_of
 from trioraft.manager.placement._directory import DIRECTORY, Directory

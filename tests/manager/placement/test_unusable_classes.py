@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 import trio
 
-from tests.client.kit import connect
+from tests.support.client.kit import connect
 from trioraft import ConfigError, PlacementConfig, PlacementError, Replicated, query
 from trioraft.manager._replicas import LocalReplicas
 from trioraft.objects import Map, ReplicatedDatabase

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from tests.manager.cluster import Cluster
+from tests.support.manager.cluster import Cluster
 from trioraft import PlacementConfig
 from trioraft.manager.placement import _leaders
 from trioraft.manager.placement._directory import DIRECTORY

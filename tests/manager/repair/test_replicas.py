@@ -11,9 +11,9 @@ import pytest
 import trio
 
 import trioraft
-from tests.disasters.operator import Operator
-from tests.disasters.site import Journal, Site
-from tests.manager.repair.kit import (
+from tests.support.disasters.operator import Operator
+from tests.support.disasters.site import Journal, Site
+from tests.support.manager.repair import (
     VICTIM,
     cluster,
     corrupt_batch,
@@ -209,8 +209,8 @@ async def test_only_corrupt_storage_is_rebuilt(
             )
 
         target = {
-            "restore": "tests.disasters.site.Journal.restore",
-            "its own file": "tests.disasters.site.Journal.__init__",
+            "restore": "tests.support.disasters.site.Journal.restore",
+            "its own file": "tests.support.disasters.site.Journal.__init__",
             "compression": "trioraft.wire._snapshot_file.open_decompressor",
         }
         monkeypatch.setattr(target[fault], fail)

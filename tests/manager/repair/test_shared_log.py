@@ -11,8 +11,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.disasters.site import Journal, Site
-from tests.manager.repair.kit import (
+from tests.support.disasters.site import Journal, Site
+from tests.support.manager.repair import (
     VICTIM,
     batches,
     cluster,

@@ -13,8 +13,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.certificates import Mint
 from tests.manager.placement.test_placement import Jobs, placing, settle
+from tests.support.certificates import Mint
 from trioraft import GroupExistsError, GroupNotFoundError, NotAllowedError, Rights, connect
 from trioraft._discovery import FILES
 from trioraft.client import connect_node

@@ -11,7 +11,7 @@ import pytest
 import trio
 import trio.testing
 
-from tests.manager.cluster import Cluster, propose_until_done, running_cluster
+from tests.support.manager.cluster import Cluster, propose_until_done, running_cluster
 from trioraft import (
     ChangeRefusedError,
     ConfigError,

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests import progress
+from tests.support import progress
 from trioraft.core import _fast_path
 from trioraft.testing import FAULT_WEIGHTS, Schedule, Simulator, Trace, run_seed
 from trioraft.testing.sim._command import compare_paths, main

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 import attrs
 
-from tests.certificates import Mint
-from tests.exchange.kit import Group, encode
-from tests.wire import samples
+from tests.support import wire_samples as samples
+from tests.support.certificates import Mint
+from tests.support.exchange.kit import Group, encode
 from trioraft import ConfigError, StorageError
 from trioraft._features import FEATURE_LEVEL
 from trioraft._types import EntryId, GroupKey

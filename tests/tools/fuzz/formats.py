@@ -6,7 +6,7 @@ import zlib
 from random import Random
 from typing import Any, Final
 
-from tests.wire import samples
+from tests.support import wire_samples as samples
 from trioraft import CorruptLogError, SnapshotError, StorageError, VersionError, WireError
 from trioraft._types import EntryId, GroupKey, Member
 from trioraft.core import (

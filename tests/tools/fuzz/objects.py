@@ -20,8 +20,8 @@ from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from tests.exchange.kit import Account, Group, encode, restored
-from tests.replicated import typed_values as types
+from tests.support.exchange.kit import Account, Group, encode, restored
+from tests.support.replicated import typed_values as types
 from trioraft import (
     ApplyContext,
     BusyError,

@@ -18,7 +18,7 @@ from aioquic.quic import events
 from aioquic.quic.connection import QuicConnection
 from aioquic.quic.crypto import CryptoPair
 
-from tests.web.kit import open_node
+from tests.support.web.kit import open_node
 from trioraft.transport import QuicAddress
 from trioraft.transport.quic import _listener, _stream
 from trioraft.web import _server

@@ -17,8 +17,8 @@ import trio
 
 import trioraft
 from examples.launcher.ports import free_ports
+from tests.support.cli.in_process import Outcome, run_command, separate_outputs
 
-from .in_process import Outcome, run_command, separate_outputs
 from .kinds import object_names
 from .ledger import require
 from .load import Load

@@ -24,8 +24,9 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.clocks import repeatable, without_gc
-from tests.tools.batches import counting_batches
+from tests.support.cli.in_process import run_command, separate_outputs
+from tests.support.plugins.clocks import repeatable, without_gc
+from tests.support.replicated.batch_counts import counting_batches
 from trioraft.client import connect_node
 from trioraft.manager import why_not_ready
 from trioraft.objects import Counter as CounterObject, Election, Lock, Map, Queue, Set
@@ -36,7 +37,6 @@ from trioraft.transport import MemoryNetwork
 
 from . import shop_v1, shop_v2
 from .faults import SYNC_SECONDS, Faults
-from .in_process import run_command, separate_outputs
 from .kinds import object_names
 from .ledger import ScenarioError, require
 from .load import BURSTING, Load

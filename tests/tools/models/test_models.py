@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 import trio
 
-from tests import progress
-from tests.tools.batches import counting_batches
+from tests.support import progress
+from tests.support.replicated.batch_counts import counting_batches
 from trioraft import command
 from trioraft.group import Parking
 from trioraft.objects import AcquireTimeoutError, Lock, Map, Queue

@@ -13,7 +13,7 @@ from typing import Any
 
 import trio
 
-from tests import progress
+from tests.support import progress
 
 
 class NodeDownError(Exception):

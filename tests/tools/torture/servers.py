@@ -13,8 +13,8 @@ from typing import Any, Final
 import trio
 
 from examples.launcher.ports import free_ports
-from tests import progress
-from tests.tools.lifecycle.in_process import Outcome
+from tests.support import progress
+from tests.support.cli.in_process import Outcome
 from tests.tools.models.world import require
 
 from .proxy import Proxies

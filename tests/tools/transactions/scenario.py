@@ -15,7 +15,7 @@ from unittest.mock import patch
 import trio
 import trio.testing
 
-from tests.tools.batches import counting_batches
+from tests.support.replicated.batch_counts import counting_batches
 from tests.tools.lifecycle.virtual import collect_garbage, confined
 from tests.tools.models.world import require
 from trioraft.manager.placement._directory import DIRECTORY

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests import progress
+from tests.support import progress
 from trioraft import Replicated
 from trioraft.replicated.exchange import Exchange, _entries
 from trioraft.replicated.exchange._letters import DeadLetters
