@@ -5,16 +5,13 @@ Operators read messages in a hurry, and may have lost the other replicas as well
 
 from __future__ import annotations
 
-import ast
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from trioraft._errors import REPLACE_REPLICA
-
-ROOT = Path(__file__).parent.parent
+from tests.support import ROOT
+from tests.support.sources import SOURCES, messages
 
 DESTRUCTIVE = re.compile(
     r"replace (?:this|the) replica|remove (?:this|the) (?:replica|directory|whole directory|group)|"
@@ -25,46 +22,12 @@ CAREFUL = re.compile(r"last copy|\bkeep\b|\bcopy the directories\b|all the same"
 """The warning that such a message must include."""
 
 
-def messages(source: str) -> Iterator[tuple[int, str]]:
-    """Yield a module's string literals except docstrings, with `REPLACE_REPLICA` expanded."""
-    tree = ast.parse(source)
-    skipped = {
-        id(part)
-        for node in ast.walk(tree)
-        if isinstance(node, ast.Expr | ast.JoinedStr)
-        for part in ast.walk(node)
-        if part is not node
-    }
-    for node in ast.walk(tree):
-        if isinstance(node, ast.JoinedStr):
-            yield (
-                node.lineno,
-                "".join(
-                    str(part.value)
-                    if isinstance(part, ast.Constant)
-                    else REPLACE_REPLICA
-                    if ast.unparse(part) == "f'{REPLACE_REPLICA}'"
-                    else "..."
-                    for part in node.values
-                ),
-            )
-        elif isinstance(node, ast.Constant) and type(node.value) is str and id(node) not in skipped:
-            yield node.lineno, node.value
-
-
 def careless(source: str) -> list[str]:
     return [
         f"{line}: {text}"
         for line, text in messages(source)
         if DESTRUCTIVE.search(text) and " " in text and not CAREFUL.search(text)
     ]
-
-
-SOURCES = [
-    path
-    for path in sorted((ROOT / "trioraft").rglob("*.py"))
-    if "testing" not in path.relative_to(ROOT).parts
-]
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))

@@ -10,12 +10,8 @@ import graphlib
 import re
 import sys
 import tomllib
-from collections.abc import Iterator
-from functools import cache
-from pathlib import Path
-from typing import NamedTuple
 
-PACKAGE = Path(__file__).parent.parent / "trioraft"
+from tests.support.sources import PACKAGE, Source, imports, sources
 
 TOP = {"__init__", "__main__", "blocking"}
 """Modules that only re-export or wrap the layers, and so may import any of them."""
@@ -72,67 +68,6 @@ GLOBAL_RANDOM = {
 
 DISTRIBUTIONS = {"opentelemetry": "opentelemetry-api", "backports": "backports-zstd"}
 """Dependencies whose distribution is not named after the module."""
-
-
-class Source(NamedTuple):
-    name: str
-    """The path relative to the package."""
-    layer: str
-    nodes: list[ast.AST]
-
-
-class Import(NamedTuple):
-    source: Source
-    line: int
-    target: tuple[str, ...]
-    """The parts of the module name, without a leading ``trioraft``."""
-    is_internal: bool
-
-    def __str__(self) -> str:
-        return f"{self.source.name}:{self.line} imports {'.'.join(self.target) or 'trioraft'}"
-
-
-@cache
-def sources() -> list[Source]:
-    return [
-        Source(
-            path.relative_to(PACKAGE).as_posix(),
-            path.relative_to(PACKAGE).with_suffix("").parts[0],
-            [*ast.walk(ast.parse(path.read_text()))],
-        )
-        for path in sorted(PACKAGE.rglob("*.py"))
-    ]
-
-
-@cache
-def imports() -> list[Import]:
-    """All imports of the library, including those inside functions."""
-    return [each for source in sources() for each in imports_of(source)]
-
-
-def imports_of(source: Source) -> Iterator[Import]:
-    package = Path(source.name).parts[:-1]
-    for node in source.nodes:
-        if isinstance(node, ast.Import):
-            for alias in node.names:
-                parts = tuple(alias.name.split("."))
-                is_internal = parts[0] == "trioraft"
-                yield Import(source, node.lineno, parts[1:] if is_internal else parts, is_internal)
-        elif isinstance(node, ast.ImportFrom):
-            base = tuple(node.module.split(".")) if node.module else ()
-            if node.level:
-                assert node.level - 1 <= len(package), (
-                    f"{source.name}:{node.lineno} imports from outside the package"
-                )
-                base = package[: len(package) - node.level + 1] + base
-            elif base[:1] == ("trioraft",):
-                base = base[1:]
-            else:
-                yield Import(source, node.lineno, base, False)
-                continue
-            # In `from .. import storage`, the imported names are the layers.
-            for target in [base] if base else [(alias.name,) for alias in node.names]:
-                yield Import(source, node.lineno, target, True)
 
 
 def test_every_module_belongs_to_a_layer() -> None:

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import ast
 import re
-from pathlib import Path
 
 import pytest
 
+from tests.support import ROOT
 from tests.support.dev_cluster import open_terminal
 from tests.support.guides.reader import Reader
+from tests.support.sources import nox_sessions
 
-ROOT = Path(__file__).parent.parent
 README = (ROOT / "README.md").read_text()
 
 
@@ -37,16 +36,6 @@ def test_the_first_screen_has_the_test_command_of_ci():
     # CI runs the same session without arguments, and then the other tests.
     script = (ROOT / ".ci" / "run").read_text()
     assert re.search(r" -s tests --no-install\n.* -s long --no-install\n", script)
-
-
-def nox_sessions() -> set[str]:
-    tree = ast.parse((ROOT / "noxfile.py").read_text())
-    return {
-        node.name
-        for node in tree.body
-        if isinstance(node, ast.FunctionDef)
-        and any(ast.unparse(line).startswith("nox.session") for line in node.decorator_list)
-    }
 
 
 def test_commands_exist_as_nox_sessions() -> None:

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 import trioraft
-from tests.support.atomic.kit import Account, Overdrawn, two_nodes
+from tests.support.atomic.kit import Account, Overdrawn, Wallet, two_nodes
 from tests.support.manager.cluster import eventually
 from trioraft import step
 from trioraft.objects import Map
@@ -73,26 +73,6 @@ async def test_a_command_that_only_just_fits_into_an_entry_waits_too():
         await trio.sleep(0.3)
         await world.unlock(moved, large)
         assert large == [2]
-
-
-class Wallet(trioraft.Replicated):
-    def __init__(self):
-        self.euros = 10
-
-    @trioraft.migration(version=2)
-    def _to_cents(self):
-        self.cents = self.euros * 100
-        del self.euros
-
-    @trioraft.command(version=2)
-    def add(self, amount):
-        self.cents += amount * 100
-        return self.cents
-
-    @add.version(1)
-    def _add_1(self, amount):
-        self.euros += amount
-        return self.euros
 
 
 async def test_an_upgrade_waits_in_line_and_later_steps_use_the_new_version():

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 import trioraft
-from tests.support.atomic.kit import Account, Order, two_nodes
+from tests.support.atomic.kit import Account, Order, Wallet, deposit, put, two_nodes
 from tests.support.atomic.prepared import hold, lock_of, pair, prepared, results, still_wait
 from tests.support.client.kit import connect
 from tests.support.manager.cluster import eventually
@@ -28,17 +28,7 @@ from trioraft.objects import (
 from trioraft.objects._watch import LEADER_TIMEOUT, Watch
 from trioraft.replicated import Call, calls_of, lock_in
 
-from .test_locked import Wallet
-
 CALLERS = pytest.mark.parametrize("caller", ["client", "member"])
-
-
-def deposit(account):
-    return step(account.add, 5)
-
-
-def put(store):
-    return step(store.put, "step", 1)
 
 
 class ThreadAccount(Account):

@@ -8,13 +8,22 @@ import pytest
 import trio
 
 import trioraft
-from tests.cli import test_consistent_cut as cut
-from tests.exchange.test_courier import SLOW_BEAT
-from tests.support.atomic.kit import Account, Order, Overdrawn, World, two_nodes
+from tests.support.atomic.kit import (
+    Account,
+    Order,
+    Overdrawn,
+    Wallet,
+    World,
+    deposit,
+    put,
+    two_nodes,
+)
 from tests.support.atomic.prepared import hold, lock_of, pair, prepared, results, still_wait
+from tests.support.cli.bank import START, account, balances, bank
 from tests.support.cli.in_process import run_command, separate_outputs
 from tests.support.cli.kit import Ran
 from tests.support.client.kit import connect
+from tests.support.exchange.nodes import SLOW_BEAT
 from tests.support.manager.cluster import address_of, eventually, running_cluster
 from trioraft import command, query, step
 from trioraft.cli import _connect
@@ -23,9 +32,6 @@ from trioraft.group._pending import transaction_id
 from trioraft.manager._draining import DRAIN_TIMEOUT
 from trioraft.objects import Map
 from trioraft.replicated import calls_of
-
-from .test_locked import Wallet
-from .test_locked_features import deposit, put
 
 
 class Replicas(World):
@@ -52,8 +58,8 @@ async def replicas(**options):
 
 async def open_accounts(world):
     world.objects = [world.client.open(group_id, Account) for group_id in (1, 2, 3)]
-    for account in world.objects:
-        await account.add(0)
+    for each in world.objects:
+        await each.add(0)
     return world.objects[:2]
 
 
@@ -169,16 +175,16 @@ async def test_a_deleted_participant_does_not_keep_the_others_locked(commits):
 
 @pytest.mark.usefixtures("crashes")
 async def test_a_restored_transaction_ends_in_all_its_groups(commits, tmp_path):
-    async with cut.bank(1, 2, 3) as old, trio.open_nursery() as nursery:
+    async with bank(1, 2, 3) as old, trio.open_nursery() as nursery:
         await hold(old.any.get_group(3), 10)
         amounts = enumerate([5, 5, 5 if commits else None], 1)
-        steps = [step(cut.account(old, group_id).add, amount) for group_id, amount in amounts]
+        steps = [step(account(old, group_id).add, amount) for group_id, amount in amounts]
         nursery.start_soon(old.any.atomically, *steps)
         await eventually(lambda: lock_of(old.any.get_group(2)))
         assert (await old.back_up(tmp_path / "backup")).is_cut
         assert lock_of(old.any.get_group(1))
         nursery.cancel_scope.cancel()
-    assert await cut.balances(tmp_path / "backup", 1, 2, 3) == [cut.START + 5 * commits] * 3
+    assert await balances(tmp_path / "backup", 1, 2, 3) == [START + 5 * commits] * 3
 
 
 # --- the command line -----------------------------------------------------------------------------

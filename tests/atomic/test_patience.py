@@ -6,12 +6,12 @@ import pytest
 import trio
 
 import trioraft
-from tests.exchange.test_courier import replica_of
-from tests.manager.placement.test_placement import placing
 from tests.support.atomic.kit import Account, two_nodes
 from tests.support.client.kit import connect
 from tests.support.exchange.kit import Account as StandIn, Group
+from tests.support.exchange.nodes import replica_of
 from tests.support.manager.cluster import eventually
+from tests.support.manager.placement import placing
 from trioraft import NotLeaderError, OutcomeUnknownError, step
 from trioraft.client._group import RemoteGroup
 from trioraft.objects import Lock, Map, Queue

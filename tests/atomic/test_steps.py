@@ -6,11 +6,11 @@ import pytest
 import trio
 
 import trioraft
-from tests.manager.placement.test_placement import placing
-from tests.manager.test_feature_levels import machine, nodes
 from tests.support.atomic.kit import Account, Order, Overdrawn, two_nodes
 from tests.support.client.kit import connect
 from tests.support.manager.cluster import eventually
+from tests.support.manager.levels import machine, nodes
+from tests.support.manager.placement import placing
 from trioraft import ConfigError, step
 from trioraft.objects import Counter, Lock, Map, Queue, ReplicatedDatabase, Set, ShardedMap
 from trioraft.replicated import make_stub

@@ -7,8 +7,7 @@ import signal
 import pytest
 
 from tests.support.bridge.deployed import open_site
-
-from .test_sigterm import NODE
+from tests.support.bridge.kit import NODE
 
 pytestmark = pytest.mark.processes
 

@@ -11,13 +11,12 @@ from typing import Any
 
 import pytest
 
+from tests.support.bridge.kit import until
 from tests.support.bridge.things import Lost, Things
 from trioraft import OutcomeUnknownError, TransportError
 from trioraft.blocking import Blocking
 from trioraft.bridge import Portal
 from trioraft.objects import Counter
-
-from .test_thread import until
 
 pytestmark = pytest.mark.real
 

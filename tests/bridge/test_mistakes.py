@@ -9,9 +9,8 @@ import pytest
 import trio
 
 import trioraft
+from tests.support.bridge.kit import node
 from trioraft.objects import Counter, Lock, Map
-
-from .test_node import node
 
 NAMES = ["connect", "open_manager", "open_node", "open_http"]
 

@@ -8,20 +8,17 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import trioraft.blocking
 from tests.support import progress
+from tests.support.bridge.kit import node
 from trioraft import (
     CommandFailedError,
     ConfigError,
     GroupNotFoundError,
-    MemoryStorage,
     Replicated,
-    RpcServerConfig,
-    TcpTransport,
     TransportError,
     command,
 )
@@ -51,17 +48,6 @@ class Other(Replicated):
 
 class BlockingCounter(trioraft.blocking.Blocking, Counter):
     pass
-
-
-def node(address: str = "127.0.0.1:0") -> dict[str, Any]:
-    return {
-        "node_id": 1,
-        "cluster_id": "demo",
-        "storage": MemoryStorage(),
-        "transport": TcpTransport(),
-        "server": RpcServerConfig(bind_addr=address),
-        "addresses": {1: "127.0.0.1:1"},
-    }
 
 
 def test_a_failure_at_the_start_is_raised_at_the_caller() -> None:

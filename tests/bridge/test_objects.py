@@ -9,9 +9,8 @@ from typing import Any
 import pytest
 
 import trioraft.blocking
+from tests.support.bridge.kit import node
 from trioraft.objects import Change, Election, LeaseLostError, Lock, Map, Queue, ShardedMap
-
-from .test_node import node
 
 pytestmark = pytest.mark.real
 

@@ -21,6 +21,7 @@ import trio
 import trioraft
 import trioraft.objects
 from tests.support.bridge import walk
+from tests.support.bridge.kit import get
 from trioraft.bridge._remote import Remote
 from trioraft.replicated import Method
 
@@ -207,18 +208,6 @@ def load_walk(recorder):
 # --- the modes ------------------------------------------------------------------------------------
 
 
-async def get(app, path):
-    """Return the status with which an ASGI application responds."""
-    sent = []
-
-    async def send(message):
-        sent.append(message)
-
-    scope = {"type": "http", "method": "GET", "path": path, "query_string": b"", "headers": []}
-    await app(scope, None, send)
-    return sent[0]["status"]
-
-
 @asynccontextmanager
 async def trio_timeout(seconds):
     with trio.move_on_after(seconds) as scope:
@@ -257,7 +246,7 @@ def test_every_operation_works(name, tmp_path):
     missing = sorted(required(recorder.returned) - recorder.used)
     assert not missing, (
         f"not called in {name} mode: {', '.join(missing)}. Add a line that calls each to"
-        " tests/support/bridge/walk.py, or list it in NOT_OPERATIONS here if programs do not call it"
+        " tests/support/bridge/walk.py, or list it in NOT_OPERATIONS here if no program calls it"
     )
 
 

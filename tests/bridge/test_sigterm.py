@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.bridge.deployed import Site, open_site
+from tests.support.bridge.kit import NODE
 
 pytestmark = pytest.mark.processes
 
@@ -206,45 +207,6 @@ def test_a_process_that_the_signal_cannot_kill_exits(site: Site) -> None:
     """
     assert site.run(program) == (128 + signal.SIGTERM, [])
     assert not site.is_held("a")
-
-
-NODE = """
-    class Storage(trioraft.MemoryStorage):
-        async def aclose(self):
-            await super().aclose()
-            say("closed")
-    class Loud(Lock):
-        @contextlib.asynccontextmanager
-        async def hold(self, name):
-            try:
-                async with super().hold(name, ttl=600):
-                    yield
-            finally:
-                say(await self.holders(name) or None)
-    transport = trioraft.MemoryTransport(trioraft.MemoryNetwork())
-    options = dict(node_id=1, cluster_id="own", storage=Storage(), transport=transport)
-    async def hold(node):
-        async with node.open(1, Loud).hold("a"):
-            terminate()
-            await asyncio.sleep(600)
-    async def beside(node):
-        task = asyncio.create_task(hold(node))
-        await asyncio.sleep(600)
-    async def awaited(node):
-        await asyncio.create_task(hold(node))
-    async def stubborn(node):
-        with contextlib.suppress(asyncio.CancelledError):
-            await hold(node)
-    async def main(body):
-        async with trioraft.open_manager(**options) as node:
-            await node.add_group(1, Loud(), members={1})
-            await body(node)
-    def block():
-        with trioraft.blocking.open_manager(**options) as node:
-            node.add_group(1, Loud(), members={1})
-            with node.open(1, Loud).hold("a"):
-                terminate()
-"""
 
 
 @pytest.mark.parametrize("body", ["block", "hold", "beside", "awaited", "stubborn"])

@@ -18,6 +18,7 @@ import pytest
 import trio
 
 from tests.support import progress
+from tests.support.bridge.kit import until
 from tests.support.children import fork
 from trioraft import BusyError, OutcomeUnknownError, _fairness
 from trioraft.bridge import _thread
@@ -49,14 +50,6 @@ class Clock:
 
     def sleep(self, seconds: float) -> None:
         self.pauses += 1
-
-
-def until(condition: Any) -> None:
-    """Poll until another thread has made `condition` true."""
-    end = time.monotonic() + 20
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.001)
 
 
 async def fail_inside() -> None:

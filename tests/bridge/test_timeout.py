@@ -9,12 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import trioraft
+from tests.support.bridge.kit import node
 from tests.support.bridge.things import Things
 from trioraft.blocking import timeout
 from trioraft.bridge import Portal
 from trioraft.objects import Map, ShardedMap
-
-from .test_node import node
 
 pytestmark = pytest.mark.real
 

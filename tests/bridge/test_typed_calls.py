@@ -11,7 +11,7 @@ import pytest
 
 import trioraft.blocking
 from tests.support.real_node import node
-from tests.testing.test_typed_values import Item, Order, Shop, an_order
+from tests.support.testing.shop import Item, Order, Shop, an_order
 from trioraft import WireError
 from trioraft.objects import Map, Queue
 

@@ -10,11 +10,10 @@ import attrs
 import pytest
 
 import trioraft
+from tests.support.bridge.kit import node
 from tests.support.bridge.things import Customer, Mailing, Order, State
 from trioraft.bridge import Portal, open_on_asyncio
 from trioraft.objects import Counter, Map, ShardedMap
-
-from .test_node import node
 
 pytestmark = pytest.mark.real
 

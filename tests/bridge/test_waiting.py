@@ -6,11 +6,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import trioraft.blocking
+from tests.support.bridge.kit import node
+from tests.support.replicated.queries import Board
 from trioraft import RaftError
 from trioraft.objects import Map, Watch
-
-from ..replicated.test_waiting import Board
-from .test_node import node
 
 pytestmark = pytest.mark.real
 

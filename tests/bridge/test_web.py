@@ -13,10 +13,8 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 
 import trioraft
+from tests.support.bridge.kit import get, node
 from tests.support.bridge.walk import status_of
-
-from .test_node import node
-from .test_same_api import get
 
 pytestmark = pytest.mark.real
 

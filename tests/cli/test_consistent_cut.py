@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -13,10 +13,11 @@ import pytest
 import trio
 
 import trioraft
-from tests.cli.test_cluster_backup import Nodes, restored, running
+from tests.support.cli.bank import START, Account, account, add, balances, bank
+from tests.support.cli.cluster_backups import Nodes, restored
 from tests.support.cli.in_process import run_command, separate_outputs
 from tests.support.cli.kit import Ran
-from trioraft import command, query, step
+from trioraft import step
 from trioraft.cli._backup import _cut, make_cluster, read_contents
 from trioraft.cli._backup._copier import Copier
 from trioraft.cli._backup._part_file import PartFile
@@ -28,71 +29,15 @@ from trioraft.replicated import calls_of
 
 pytestmark = pytest.mark.usefixtures("crashes")
 
-START = 100
-
-
-class Account(trioraft.Replicated):
-    def __init__(self) -> None:
-        self.balance = START
-
-    @command
-    def add(self, amount: int) -> None:
-        self.balance += amount
-
-    @command
-    def pay(self, to: int | str, amount: int) -> None:
-        self.balance -= amount
-        self.context.send(to, Account.add, amount).on_error(Account.add, amount)
-
-    @command
-    def add_later(self, delay: float, amount: int) -> None:
-        self.context.call_later(delay, Account.add, amount)
-
-    @query
-    def get(self) -> int:
-        return self.balance
-
-
-def account(nodes: Nodes, target: int | str) -> Account:
-    return nodes.any.open(target, Account)
-
 
 def exchange(nodes: Nodes, group_id: int) -> Any:
     return calls_of(nodes.any.get_group(group_id).machine).state.exchange
-
-
-async def add(nodes: Nodes, target: int | str, members: Iterable[int] | None = None) -> None:
-    if isinstance(target, str):
-        await nodes.any.create_group(target, Account, replicas=len(nodes.ids))
-    else:
-        for node_id in (voters := {*(members or nodes.ids)}):
-            await nodes.managers[node_id].add_group(target, Account(), members=voters)
-    await account(nodes, target).add(0)
 
 
 async def pay(nodes: Nodes, source: int | str, target: int | str, amount: int) -> None:
     """Send money, and leave time for its delivery and confirmation."""
     await account(nodes, source).pay(target, amount)
     await trio.sleep(2)
-
-
-@asynccontextmanager
-async def bank(*targets: int | str, ids: Iterable[int] = (1,)) -> AsyncIterator[Nodes]:
-    async with running(ids, machine=Account) as nodes:
-        for target in targets:
-            await add(nodes, target)
-        await trio.sleep(1)
-        yield nodes
-
-
-async def balances(
-    path: Path, *targets: int | str, ids: Iterable[int] = (7,), **more: Any
-) -> list[int]:
-    """Restore a backup, and return the balances once all that was in flight has ended."""
-    await trio.sleep(_cut.HOLD_SECONDS)  # the snapshots include their holds
-    async with restored([path], ids, Account, floor=1 << 50, **more) as nodes:
-        await trio.sleep(8)
-        return [await account(nodes, each).get() for each in targets]
 
 
 @pytest.fixture

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from examples.launcher.ports import free_ports
-from tests.support import progress
-from tests.support.dev_cluster import ROOT, open_terminal
+from tests.support import ROOT, progress
+from tests.support.dev_cluster import open_terminal
 from tests.support.progress import until
 from trioraft._discovery import DevCluster, announce, discover
 from trioraft.cli import main

@@ -5,10 +5,9 @@ from __future__ import annotations
 import trio
 
 import trioraft
+from tests.support.cli.cluster_backups import restored, running
 from trioraft.manager import DIRECTORY, why_not_ready
 from trioraft.objects import Counter
-
-from .test_cluster_backup import restored, running
 
 
 async def test_a_node_joins_a_restored_cluster(tmp_path):

@@ -5,51 +5,15 @@ silently. A backup overwrites no other file.
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
-import trio
 
 import trioraft
-from tests.support.cli.kit import Ran, run
+from tests.support.cli.nodes import Box, command, open_node
 
 pytestmark = pytest.mark.real
-
-
-class Box(trioraft.Replicated):
-    def __init__(self) -> None:
-        self.value: Any = 0
-
-    @trioraft.command
-    def put(self, kind: str) -> None:
-        if kind == "stop":
-            raise MemoryError
-        self.value = {1} if kind == "set" else 1
-
-
-@asynccontextmanager
-async def open_node(*kinds: str) -> AsyncIterator[tuple[trioraft.MultiRaftManager, str]]:
-    async with trioraft.open_manager(
-        node_id=1,
-        cluster_id="demo",
-        storage=trioraft.MemoryStorage(),
-        transport=trioraft.TcpTransport(),
-        server=trioraft.RpcServerConfig(bind_addr="127.0.0.1:0"),
-    ) as manager:
-        for group_id, kind in enumerate(kinds, 1):
-            group = await manager.add_group(group_id, box := Box(), members={1})
-            try:
-                await box.put(kind)
-            except trioraft.OutcomeUnknownError:
-                assert group.failure is not None
-        yield manager, manager.bound_addresses[0]
-
-
-async def command(*arguments: str | Path) -> Ran:
-    return await trio.to_thread.run_sync(run, *arguments)
 
 
 async def test_the_other_groups_are_copied_and_the_gap_is_visible(tmp_path: Path) -> None:

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.test_backup import make
-from tests.cli.test_node_commands import four_nodes
 from tests.support import progress
+from tests.support.cli.backups import make
 from tests.support.cli.kit import made_of, make_node, run
+from tests.support.cli.nodes import four_nodes
 from trioraft._types import EntryId
 
 ROOT = Path(__file__).parents[2]

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 import trio
 
-from tests.cli.test_cluster_backup import restored, running, tenants
+from tests.support.cli.cluster_backups import restored, running, tenants
 from trioraft.cli._backup import _copier, _part_file
 from trioraft.cli._output import progress
 from trioraft.manager import DIRECTORY

@@ -7,35 +7,15 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
-from tests.support import progress
+from tests.support import ROOT, progress
 from tests.support.cli.kit import Ran, run
+from tests.support.cli.nodes import four_nodes
 
-ROOT = Path(__file__).parent.parent.parent
 pytestmark = pytest.mark.processes
-
-
-@contextmanager
-def four_nodes() -> Iterator[dict[int, str]]:
-    """Run four nodes for the duration of the block, and yield their addresses."""
-    with subprocess.Popen(
-        [sys.executable, str(Path(__file__).parent / "four_nodes.py")],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        text=True,
-        cwd=ROOT,
-        env={"PYTHONPATH": str(ROOT)},
-    ) as process:
-        assert process.stdout is not None
-        try:
-            addresses = json.loads(progress.read_line(process))
-            yield {int(node_id): address for node_id, address in addresses.items()}
-        finally:
-            progress.communicate(process)  # closes its stdin, which makes it exit
 
 
 @pytest.fixture(scope="module")

@@ -4,44 +4,17 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack
 
 import pytest
 import trio
 
 import trioraft
-from tests.manager.test_code_versions import shop
-from tests.manager.test_strict_groups import New, Old
 from tests.support.cli.kit import run
-from tests.support.manager.cluster import Journal
+from tests.support.cli.nodes import cli, node
+from tests.support.manager.versions import New, Old
 from trioraft.cli._arguments import id_or_name, quota_size
 from trioraft.objects import Map
-
-FAST = trioraft.MultiRaftConfig(heartbeat_interval=0.05, election_timeout=0.5)
-
-
-@asynccontextmanager
-async def node(base, node_id, version, kind=None):
-    """Run one of three nodes, with a plain state machine in group 1 and a `Shop` in group 2."""
-    addresses = {each: f"unix:{base}/{each}.sock" for each in (1, 2, 3)}
-    kind = kind or shop(version)
-    async with trioraft.open_manager(
-        node_id=node_id,
-        cluster_id="test",
-        storage=trioraft.WalStorage(trioraft.StorageConfig(base_dir=f"{base}/{node_id}")),
-        transport=trioraft.TcpTransport(),
-        server=trioraft.RpcServerConfig(bind_addr=addresses[node_id]),
-        addresses=addresses,
-        config=FAST,
-        placement=trioraft.PlacementConfig(objects=[kind, Map], directory=[1, 2, 3]),
-    ) as manager:
-        await manager.add_group(1, Journal(), members={1, 2, 3})
-        await manager.add_group(2, kind(), members={1, 2, 3})
-        yield manager
-
-
-async def cli(base, *arguments):
-    return await trio.to_thread.run_sync(run, *arguments, "--node", f"unix:{base}/1.sock")
 
 
 @pytest.mark.real

@@ -10,7 +10,7 @@ import attrs
 import pytest
 
 import trioraft
-from tests.cli.test_incomplete_backup import command, open_node
+from tests.support.cli.nodes import command, open_node
 from trioraft.cli import _stopping
 from trioraft.manager.service._methods import METHODS
 from trioraft.web import http_app

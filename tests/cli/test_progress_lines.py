@@ -6,9 +6,8 @@ import pytest
 import trio
 
 from tests.support.cli.kit import run
+from tests.support.cli.nodes import cli, node
 from trioraft.cli._backup import _commands
-
-from .test_object_commands import cli, node
 
 
 @pytest.mark.real

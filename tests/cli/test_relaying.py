@@ -8,7 +8,7 @@ import attrs
 import pytest
 import trio
 
-from tests.cli.test_cluster_backup import running
+from tests.support.cli.cluster_backups import running
 from tests.support.cli.in_process import run_command, separate_outputs
 from tests.support.cli.kit import Ran
 from trioraft.client import connect_node

@@ -8,9 +8,9 @@ import pytest
 import trio
 
 import trioraft
-from tests.manager.service.test_service import Nothing
 from tests.support.cli.kit import run
 from tests.support.manager.cluster import Cluster, address_of
+from tests.support.manager.groups import Nothing
 from trioraft import command, step
 from trioraft.cli._connect import Nodes
 from trioraft.cli._doubts import ExchangeInspector, Member, Transaction

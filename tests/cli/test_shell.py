@@ -20,9 +20,9 @@ import pytest
 import trio
 
 import trioraft
-from tests.support import progress
+from tests.support import ROOT, progress
 from tests.support.cli.kit import Ran, run
-from tests.support.cli.shell_kit import ROOT, Nodes, three_nodes
+from tests.support.cli.shell_kit import Nodes, three_nodes
 from trioraft.cli import main
 from trioraft.client._group import RemoteGroup
 from trioraft.objects import Map

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
+from typing import Any
 
 import pytest
 import trio
 
 import trioraft
 from tests.support.client.kit import connect
-from tests.support.manager.cluster import Cluster, eventually, running_cluster
+from tests.support.client.tallies import Empty, Tally, replica, running_tallies
+from tests.support.manager.cluster import Cluster, eventually
 from trioraft import (
     AppliedEntry,
     BusyError,
@@ -32,54 +33,6 @@ from trioraft.manager.service import NodeService
 from trioraft.objects import Call, CallCodec
 from trioraft.transport import Caller
 from trioraft.wire import Ask, RequestKind
-
-
-class Empty(Exception):
-    """The tally is empty."""
-
-
-class Tally(Replicated):
-    """Records values in order, and returns the position of each."""
-
-    declared_errors: ClassVar[tuple[type[Exception], ...]] = (Empty,)
-
-    def __init__(self) -> None:
-        self.commands: list[Any] = []
-
-    @command
-    def put(self, value: Any) -> int:
-        self.commands.append(value)
-        return len(self.commands)
-
-    @command
-    def take(self) -> Any:
-        if not self.commands:
-            raise Empty("nothing is left")
-        return self.commands.pop()
-
-    @command
-    def fail(self) -> None:
-        raise KeyError("x")
-
-    @query
-    def count(self) -> int:
-        return len(self.commands)
-
-    @query(level="follower")
-    def count_anywhere(self) -> int:
-        return len(self.commands)
-
-    @query(level="stale")
-    def count_lately(self) -> int:
-        return len(self.commands)
-
-
-def running_tallies(machine: type[Replicated] = Tally, **options: Any) -> Any:
-    return running_cluster(machine=machine, **options)
-
-
-def replica(cluster: Cluster, node_id: int) -> Any:
-    return cluster.nodes[node_id].machines[1]
 
 
 async def test_a_client_calls_commands_and_queries() -> None:

@@ -7,11 +7,10 @@ import pytest
 import trio
 
 import trioraft
-from tests.exchange.test_courier import boxes, last_index, replica_of
-from tests.exchange.test_dead_letters import Shop, letters
-from tests.exchange.test_unavailable import lock_for_a_lost_coordinator
-from tests.manager.service.test_service import Nothing
+from tests.support.exchange.failures import Shop, letters, lock_for_a_lost_coordinator
+from tests.support.exchange.nodes import boxes, last_index, replica_of
 from tests.support.manager.cluster import Journal, address_of, eventually
+from tests.support.manager.groups import Nothing
 from trioraft import ConfigError, GroupConfig, OutcomeUnknownError, command
 from trioraft.client import connect_node
 from trioraft.manager._operations import Operations

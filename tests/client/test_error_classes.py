@@ -12,14 +12,7 @@ import trioraft
 from tests.support.client.kit import connect
 from tests.support.manager.cluster import running_cluster
 from tests.support.replicated.kit import OneLog
-from trioraft import (
-    ConfigError,
-    MessageFailure,
-    RaftError,
-    TransportError,
-    VersionError,
-    WireError,
-)
+from trioraft import ConfigError, MessageFailure, RaftError, TransportError, VersionError, WireError
 from trioraft._errors import (
     INTERNAL_ERRORS,
     FeatureLevelError,
@@ -33,13 +26,7 @@ from trioraft._errors import (
 from trioraft.client import connect_node
 from trioraft.objects import Map
 from trioraft.replicated import calls_of, encode_library_error, pack, with_advice
-from trioraft.wire import (
-    FRAME_HEADER_SIZE,
-    Failure,
-    decode_call,
-    decode_value,
-    encode_call,
-)
+from trioraft.wire import FRAME_HEADER_SIZE, Failure, decode_call, decode_value, encode_call
 
 NO_METHOD = "node 2 knows no method 'wait': is its version older than that of the caller?"
 

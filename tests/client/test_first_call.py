@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import trio
 
-from tests.manager.placement.test_placement import Jobs, placing
 from tests.support.client.kit import connect
+from tests.support.manager.placement import Jobs, placing
 from trioraft.core._replica import order_of
 
 

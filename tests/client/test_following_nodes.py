@@ -10,9 +10,9 @@ from decimal import Decimal
 import pytest
 import trio
 
-from tests.manager.placement.test_placement import CALM, placing, settle
 from tests.support.client.kit import Balancer, ClosedError, Till, connect, with_maps
 from tests.support.manager.cluster import Cluster, address_of
+from tests.support.manager.placement import CALM, placing, settle
 from trioraft import GroupNotFoundError
 from trioraft.client import _proxies
 from trioraft.client._group import RemoteGroup

@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from tests.support.client.kit import connect
+from tests.support.client.tallies import Tally, replica, running_tallies
 from tests.support.manager.cluster import Cluster
 from trioraft import (
     AppliedEntry,
@@ -25,8 +26,6 @@ from trioraft import (
 from trioraft.client import connect_node
 from trioraft.group import Waiter, driver_of, encode_open
 from trioraft.wire import RequestKind
-
-from .test_connect import Tally, replica, running_tallies
 
 
 async def begin_anew(cluster: Cluster) -> None:

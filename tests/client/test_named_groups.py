@@ -10,8 +10,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.manager.placement.test_placement import Jobs, placing, settle
 from tests.support.client.kit import connect
+from tests.support.manager.placement import Jobs, placing, settle
 from trioraft import (
     ConfigError,
     GroupNotFoundError,

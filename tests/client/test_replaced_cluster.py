@@ -5,8 +5,8 @@ from contextlib import AsyncExitStack
 import pytest
 import trio
 
-from tests.manager.placement.test_placement import placing
 from tests.support.client.kit import Balancer, connect, with_maps
+from tests.support.manager.placement import placing
 from trioraft import GroupNotFoundError, Reset, TransportError
 from trioraft.objects import Map
 

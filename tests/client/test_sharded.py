@@ -7,8 +7,8 @@ from decimal import Decimal
 import pytest
 import trio
 
-from tests.manager.placement.test_placement import placing, settle
 from tests.support.client.kit import Till, connect, with_maps
+from tests.support.manager.placement import placing, settle
 from trioraft import ConfigError, GroupExistsError, GroupNotFoundError
 from trioraft.objects import Map, ShardedMap
 

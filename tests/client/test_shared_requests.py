@@ -7,10 +7,11 @@ import pytest
 import trio
 
 import trioraft
-from tests.replicated.test_batches import Board, gather, running
 from tests.support.certificates import Mint
 from tests.support.client.kit import Balancer, connect
+from tests.support.client.sockets import manager
 from tests.support.manager.cluster import running_cluster
+from tests.support.replicated.batches import Board, gather, running
 from trioraft import GroupConfig, NotAllowedError, OutcomeUnknownError, RaftError, Rights, step
 from trioraft.client import _connection
 from trioraft.manager.service import NodeService
@@ -18,8 +19,6 @@ from trioraft.objects import Map
 from trioraft.replicated import Call, _batches, calls_of
 from trioraft.sessions import Session, decode_batch
 from trioraft.transport import open_stream
-
-from .test_sockets import manager
 
 LEASES = GroupConfig(lease_reads=True)
 

@@ -11,8 +11,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.manager.test_clients_with_tls import Note, node
 from tests.support.certificates import Mint
+from tests.support.client.sockets import Note, manager, node
 from trioraft import NotAllowedError, Rights, SessionExpiredError, TransportError
 from trioraft.client import _connection, connect_node
 from trioraft.objects import Map
@@ -28,17 +28,6 @@ PLAIN = trioraft.TcpTransportConfig(insecure=True)
 @pytest.fixture
 def mint(tmp_path):
     return Mint(tmp_path)
-
-
-def manager(node_id, **options):
-    return trioraft.open_manager(
-        node_id=node_id,
-        cluster_id="test",
-        storage=trioraft.MemoryStorage(),
-        transport=trioraft.TcpTransport(),
-        server=trioraft.RpcServerConfig(bind_addr="127.0.0.1:0"),
-        **options,
-    )
 
 
 async def test_relayed_calls_keep_the_rights_and_sessions_of_their_client(mint, monkeypatch):

@@ -12,7 +12,7 @@ from uuid import UUID
 
 import pytest
 
-from tests.support.compat.releases import ROOT
+from tests.support import ROOT
 from tests.support.compat.rolling import Node
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]

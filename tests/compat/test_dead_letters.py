@@ -11,10 +11,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.compat.releases import ROOT
+from tests.support import ROOT
+from tests.support.compat.checks import poll
 from tests.support.compat.rolling import Node
-
-from .test_waiting import poll
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.time_limit(300)]
 

@@ -3,24 +3,16 @@
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests.support import progress
-from tests.support.compat.releases import RELEASES, ROOT, environment, run
+from tests.support import ROOT
+from tests.support.compat.checks import fsck
+from tests.support.compat.releases import RELEASES, run
 
 pytestmark = pytest.mark.processes
-
-
-def fsck(base: Path) -> Any:
-    command = [sys.executable, "-m", "trioraft", "fsck", "--json", *sorted(base.iterdir())]
-    done = progress.run(command, env=environment(ROOT), capture_output=True)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return json.loads(done.stdout)
 
 
 @pytest.mark.parametrize(

@@ -6,32 +6,15 @@ import tempfile
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests.support.compat.releases import ROOT
+from tests.support import ROOT
+from tests.support.compat.checks import LEVEL_2, result, wait_equal
 from tests.support.compat.rolling import Node
 from trioraft._features import FEATURE_LEVEL
 
-from .test_waiting import LEVEL_2, poll
-
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.time_limit(300)]
-
-
-async def result(process: Node, request: str) -> Any:
-    return (await process.report(request))["result"]
-
-
-async def wait_equal(nodes: list[Node], level: int) -> None:
-    """Wait until all nodes are at `level`, with equal digests and snapshots."""
-    await poll(
-        nodes,
-        lambda reports: all(
-            (each["levels"], each["replicas"]) == ([level] * 2, reports[0]["replicas"])
-            for each in reports
-        ),
-    )
 
 
 async def test_old_nodes_are_unaffected_and_an_old_client_is_told_of_a_lock(

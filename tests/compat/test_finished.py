@@ -6,7 +6,8 @@ import json
 
 import pytest
 
-from tests.support.compat.releases import ROOT, run
+from tests.support import ROOT
+from tests.support.compat.releases import run
 
 pytestmark = pytest.mark.processes
 

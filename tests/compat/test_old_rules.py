@@ -4,7 +4,8 @@ import shutil
 
 import pytest
 
-from tests.support.compat.releases import ROOT, run
+from tests.support import ROOT
+from tests.support.compat.releases import run
 
 pytestmark = pytest.mark.processes
 

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 import trio
 
-from tests.support.compat.releases import LEVELS, ROOT
+from tests.support import ROOT
+from tests.support.compat.releases import LEVELS
 from tests.support.compat.rolling import Node
 from tests.support.progress import fail_if_stalled
 from trioraft._features import FEATURE_LEVEL

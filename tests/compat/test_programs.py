@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 import trioraft as tr
-from tests.support.compat.releases import RELEASES, ROOT, run
+from tests.support import ROOT
+from tests.support.compat.releases import RELEASES, run
 from trioraft.core import Configuration, Durable, Terms
 
 EXCEPTIONS = {

@@ -4,9 +4,9 @@ import shutil
 
 import pytest
 
-from tests.support.compat.releases import ROOT, run
-
-from .test_directories import fsck
+from tests.support import ROOT
+from tests.support.compat.checks import fsck
+from tests.support.compat.releases import run
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

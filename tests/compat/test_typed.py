@@ -8,7 +8,8 @@ from uuid import UUID, uuid4
 import pytest
 
 import trioraft
-from tests.support.compat.releases import RELEASES, ROOT, run
+from tests.support import ROOT
+from tests.support.compat.releases import RELEASES, run
 from tests.support.compat.rolling import Node
 from tests.support.progress import fail_if_stalled
 from trioraft.replicated import call_by_name

@@ -11,15 +11,12 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import pytest
-import trio
 
-from tests.support.compat.releases import LEVELS, ROOT
+from tests.support import ROOT
+from tests.support.compat.checks import check_payments, check_progress, poll, wait_equal
+from tests.support.compat.releases import LEVELS
 from tests.support.compat.rolling import Node
-from tests.support.progress import fail_if_stalled
 from trioraft._features import FEATURE_LEVEL
-
-from .test_exchange import result, wait_equal
-from .test_waiting import poll
 
 pytestmark = [
     pytest.mark.processes,
@@ -42,28 +39,6 @@ async def paying(checkout: Path, level: int, count: int) -> AsyncIterator[list[N
         await nodes[0].report("begin")
         await check_progress(nodes[0])
         yield nodes
-
-
-async def check_progress(node: Node) -> None:
-    """Check that the timer fires, that its message arrives, and that a transaction commits."""
-    sent, _ = await result(node, "numbers")
-    with fail_if_stalled():
-        while len((await result(node, "numbers"))[1]) <= len(sent):
-            await trio.sleep(0.1)
-    first, second = await result(node, "balances")
-    assert first == second, "only half of a transaction was applied"
-    assert await result(node, "both") == [first + 1] * 2
-
-
-async def check_payments(node: Node) -> None:
-    """End the payments, and check that each was sent and received exactly once."""
-    await node.report("end")
-    sent, _ = await result(node, "numbers")
-    assert sent == list(range(1, len(sent) + 1))
-    with fail_if_stalled():
-        while len((await result(node, "numbers"))[1]) < len(sent):
-            await trio.sleep(0.1)
-    assert await result(node, "numbers") == [sent, sent]
 
 
 @pytest.mark.parametrize("requests", ["snapshot lock", "lock snapshot"])

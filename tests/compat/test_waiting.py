@@ -11,40 +11,13 @@ from typing import Any
 import pytest
 import trio
 
-from tests.support.compat.releases import LEVELS, ROOT
+from tests.support import ROOT
+from tests.support.compat.checks import LEVEL_2, ask, poll
+from tests.support.compat.releases import LEVELS
 from tests.support.compat.rolling import Node
-from tests.support.progress import StalledError, fail_if_stalled
 from trioraft._features import FEATURE_LEVEL
 
-LEVEL_2 = "3693013f"
-"""A commit at feature level 2."""
-
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.time_limit(300)]
-
-
-async def ask(processes: list[Node], request: str = "") -> list[Any]:
-    """Send a request to all processes at once, and return their reports."""
-    reports: list[Any] = [None] * len(processes)
-
-    async def ask_one(place: int) -> None:
-        reports[place] = await processes[place].report(request)
-
-    async with trio.open_nursery() as nursery:
-        for place in range(len(processes)):
-            nursery.start_soon(ask_one, place)
-    return reports
-
-
-async def poll(processes: list[Node], is_done: Callable[[list[Any]], bool]) -> list[Any]:
-    reports = None
-    try:
-        with fail_if_stalled():
-            while not is_done(reports := await ask(processes)):
-                await trio.sleep(0.05)
-    except StalledError as error:
-        error.add_note(f"the last reports were {reports}")
-        raise
-    return reports
 
 
 @asynccontextmanager

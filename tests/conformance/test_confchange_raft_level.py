@@ -6,7 +6,7 @@ from typing import Any
 
 import attrs
 
-from tests.conformance.test_confchange_sequences import SETS, target_after
+from tests.support.conformance.configurations import SETS, target_after
 from tests.support.conformance.replica import Replica
 from tests.support.conformance.tables import Case, table
 from tests.support.core.harness import E, Network, Turns, make_raft

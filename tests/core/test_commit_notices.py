@@ -2,19 +2,11 @@
 
 from __future__ import annotations
 
-from tests.core.test_fast_path import N1, N2, N3, append, follower
-from tests.core.test_replication import accept
+from tests.support.core.fast_path import N1, N2, N3, append, follower
 from tests.support.core.harness import H, make_leader, make_raft, voters_of
+from tests.support.core.steps import accept
 from trioraft._types import NEVER
-from trioraft.core import (
-    CommitNotice,
-    CommitRequest,
-    Committed,
-    Heartbeat,
-    Message,
-    Propose,
-    Raft,
-)
+from trioraft.core import CommitNotice, CommitRequest, Committed, Heartbeat, Message, Propose, Raft
 
 LIVE = dict.fromkeys((2, 3, 4), NEVER)
 

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.core.test_reads import ALL_LIVE, N1, N2, N3, answer, ask, put_in_force
 from tests.support.core.harness import E, H, Network, Turns, make_leader, make_raft, voters_of
+from tests.support.core.steps import ALL_LIVE, N1, N2, N3, answer, ask, put_in_force
 from trioraft._types import NEVER, NOTHING, EntryId, Member
 from trioraft.core import (
     AppendEntries,

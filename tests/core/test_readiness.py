@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.core.test_reads import ALL_LIVE, N1, N2, N3, put_in_force
-from tests.core.test_transfer import told
 from tests.support.core.harness import E, H, Network, Turns, make_leader, make_raft, voters_of
+from tests.support.core.steps import ALL_LIVE, N1, N2, N3, put_in_force, told
 from trioraft._types import NEVER, Member
 from trioraft.core import (
     AppendEntriesReply,

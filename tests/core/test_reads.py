@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import attrs
 import pytest
 
 from tests.support.core.harness import E, H, Network, Turns, make_leader, make_raft, voters_of
+from tests.support.core.steps import ALL_LIVE, N1, N2, N3, N4, answer, ask, put_in_force
 from trioraft._errors import BusyError, NotLeaderError
 from trioraft._types import NEVER, EntryId, Member
 from trioraft.core import (
@@ -29,12 +29,7 @@ from trioraft.core import (
     TimePassed,
     TransferLeadership,
 )
-from trioraft.core._membership import append_configuration
 from trioraft.core._reads import READS_MAX
-from trioraft.core._roles import Leader
-
-N1, N2, N3, N4 = Member(1), Member(2), Member(3), Member(4)
-ALL_LIVE = {2: NEVER, 3: NEVER, 4: NEVER, 5: NEVER}
 
 
 def rounds(ready: Ready) -> list[tuple[int, int]]:
@@ -44,36 +39,6 @@ def rounds(ready: Ready) -> list[tuple[int, int]]:
         for message in ready.messages
         if isinstance(message, Heartbeat) and message.round
     ]
-
-
-def ask(raft: Raft, turns: Turns, *tokens: str, now: int = 0) -> Ready:
-    for token in tokens:
-        raft.step(Read([token]), now)
-    return turns.take()
-
-
-def answer(
-    raft: Raft,
-    source: Member,
-    number: int,
-    *,
-    now: int = 0,
-    term: int | None = None,
-    binds: int = E,
-) -> None:
-    term = raft.term if term is None else term
-    raft.step(
-        HeartbeatReply(source, raft.me, term, raft.commit_index, number, binds=binds),
-        now,
-    )
-
-
-def put_in_force(raft: Raft, configuration: Configuration, now: int = 0) -> None:
-    """Append a configuration, which takes effect immediately (dissertation 4.1)."""
-    assert isinstance(raft.state, Leader)
-    append_configuration(
-        raft, raft.state, attrs.evolve(configuration, index=raft.log.last_index + 1), now
-    )
 
 
 def test_one_round_serves_all_that_wait() -> None:

@@ -17,6 +17,7 @@ from tests.support.core.harness import (
     voters_of,
 )
 from tests.support.core.schedule import Schedule
+from tests.support.core.steps import accept
 from trioraft._errors import BusyError, EntryTooLargeError, InvariantError, NotLeaderError
 from trioraft._types import NEVER, NOTHING, EntryId, Member
 from trioraft.core import (
@@ -34,7 +35,6 @@ from trioraft.core import (
     PeerUp,
     Persisted,
     Propose,
-    Raft,
     Role,
     TimePassed,
     Unreachable,
@@ -57,10 +57,6 @@ LEADER_7 = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6]
 
 def rejections(network: Network) -> list[AppendEntriesReply]:
     return [m for m in network.sent if isinstance(m, AppendEntriesReply) and m.rejected]
-
-
-def accept(raft: Raft, source: Member, match: int, now: int = 0, commit: int = 0) -> None:
-    raft.step(AppendEntriesReply(source, raft.me, raft.term, match, commit=commit), now)
 
 
 def appends_to(

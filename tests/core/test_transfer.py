@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.core.test_reads import ALL_LIVE, N1, N2, N3, answer, ask, put_in_force
 from tests.support.core.harness import E, H, Network, Turns, make_leader, make_raft, voters_of
+from tests.support.core.steps import ALL_LIVE, N1, N2, N3, answer, ask, put_in_force, told
 from trioraft._errors import BusyError, NotLeaderError, TransferRefusedError
 from trioraft._types import NEVER, EntryId, Member
 from trioraft.core import (
@@ -16,7 +16,6 @@ from trioraft.core import (
     EntryKind,
     GroupConfig,
     Heartbeat,
-    Message,
     Propose,
     Raft,
     RequestVote,
@@ -30,11 +29,6 @@ from trioraft.core import (
 
 def hand_over(raft: Raft, target: int | None, *, token: str = "t", now: int = 0) -> None:
     raft.step(TransferLeadership(token, target), now)
-
-
-def told(messages: list[Message] | tuple[Message, ...]) -> list[Member]:
-    """Return the targets of the TimeoutNow messages."""
-    return [message.target for message in messages if isinstance(message, TimeoutNow)]
 
 
 def refusals(turns: Turns) -> list[tuple[object, str]]:

@@ -9,11 +9,10 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.manager.placement.test_placement import Jobs, directory_of, placing
-from tests.manager.test_duplicates import problems
-from tests.manager.test_fence import lose_disks
 from tests.support.disasters.site import COPY, Journal, address_of, open_site
 from tests.support.manager.cluster import eventually
+from tests.support.manager.faults import lose_disks, problems
+from tests.support.manager.placement import Jobs, directory_of, placing
 from trioraft._types import DIRECTORY
 from trioraft.manager import why_not_ready
 

@@ -22,8 +22,8 @@ import yaml
 from launcher.ports import free_ports
 
 import trioraft
-from tests.support import progress
-from tests.support.dev_cluster import ROOT, open_terminal
+from tests.support import ROOT, progress
+from tests.support.dev_cluster import open_terminal
 from tests.support.progress import until
 from trioraft.cli import main
 from trioraft.cli._connect import certificates_in

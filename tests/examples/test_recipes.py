@@ -16,7 +16,7 @@ import pytest
 import trioraft
 from tests.support import progress
 from tests.support.dev_cluster import open_terminal
-from tests.test_pages import blocks, commands
+from tests.support.pages import blocks, commands
 from trioraft.objects import LockUnreachableError
 
 pytestmark = pytest.mark.real

@@ -5,9 +5,9 @@ import types
 
 import pytest
 
-from tests.manager.test_feature_levels import levels, machine, nodes
 from tests.support.exchange.kit import Account, Group, encode
 from tests.support.manager.cluster import eventually
+from tests.support.manager.levels import levels, machine, nodes
 from trioraft import (
     BusyError,
     ConfigError,

@@ -1,35 +1,38 @@
 """Nodes fire timers, deliver messages and finish transactions, in virtual time."""
 
 import time
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from unittest.mock import patch
 
 import pytest
 import trio
 
-from tests.manager.placement.test_placement import placing
+from tests.support.exchange.nodes import (
+    SLOW_BEAT,
+    Box,
+    boxes,
+    is_drained,
+    last_index,
+    replica_of,
+    stuck,
+)
 from tests.support.manager.cluster import Journal, eventually, running_cluster
+from tests.support.manager.placement import placing
 from trioraft import (
     BusyError,
     ConfigError,
     GroupConfig,
     MemoryNetwork,
     MemoryTransport,
-    MultiRaftConfig,
     NotAllowedError,
     PlacementConfig,
-    Replicated,
     StorageConfig,
     TransactionAbortedError,
     WalStorage,
     WireError,
     command,
     open_manager,
-    query,
     step,
 )
-from trioraft.group import driver_of
 from trioraft.manager._manager_base import parts_of
 from trioraft.manager.courier import Replica, _courier, _receiving, _routes, _sending
 from trioraft.manager.placement._directory import DIRECTORY
@@ -38,77 +41,6 @@ from trioraft.replicated import calls_of
 from trioraft.replicated.exchange import _exchange
 from trioraft.transport import Caller
 from trioraft.wire import encode_value
-
-SLOW_BEAT = MultiRaftConfig(heartbeat_interval=0.5, election_timeout=2.5)
-"""Makes a virtual second cheap."""
-
-
-@dataclass(frozen=True)
-class Parcel:
-    weight: int
-
-
-class Other(Replicated):
-    """What a sender believes about a target whose code is older."""
-
-    @command
-    def missing(self):
-        pass
-
-    @command
-    def put(self, item, extra):
-        pass
-
-    @command
-    def all(self):
-        pass
-
-
-class Box(Replicated):
-    def __init__(self):
-        self.items = []
-        self.errors = []
-
-    @command
-    def put(self, item):
-        self.items.append(item)
-
-    @command
-    def weigh(self, parcel: Parcel, unit: str = "kg"):
-        self.items.append(f"{parcel.weight} {unit}")
-
-    @command
-    def later(self, delay, items):
-        for item in items:
-            self.context.call_later(delay, Box.put, item)
-
-    @command
-    def post_later(self, delay, target, items):
-        for item in items:
-            self.context.call_later(delay, Box.post, target, [item])
-
-    @command
-    def post(self, target, items):
-        for item in items:
-            self.context.send(target, Box.put, item).on_error(Box.failed, item)
-
-    @command
-    def post_odd(self, target):
-        send = self.context.send
-        send(target, Other.missing).on_error(Box.failed, "method")
-        send(target, Other.put, 1, 2).on_error(Box.failed, "arguments")
-        send(target, Other.all).on_error(Box.failed, "query")
-        send(target, Box.put, "x" * 5000).on_error(Box.failed, "size")
-        send(target, Other.missing)
-        send(target, Box.weigh, Parcel(3))
-
-    @command
-    def failed(self, item):
-        self.errors.append((item, self.context.failure.class_name))
-
-    @query
-    def all(self):
-        return self.items
 
 
 class NewBox(Box):
@@ -132,35 +64,6 @@ class ThreadBox(Box):
 
 class Database(ReplicatedDatabase):
     pass
-
-
-@asynccontextmanager
-async def boxes(nodes=1, groups=2, machine=Box, **options):
-    """Yield a cluster, and the objects of its groups on node 1."""
-    async with running_cluster(
-        nodes=nodes, groups=groups, machine=machine, config=SLOW_BEAT, **options
-    ) as cluster:
-        with trio.fail_after(300):
-            found = [cluster.nodes[1].up.open(id, machine) for id in cluster.group_ids]
-            for box in found:
-                await box.later(0, [])
-            yield cluster, *found
-
-
-def is_drained(box):
-    return not [*calls_of(box).state.exchange.channels.busy()]
-
-
-def last_index(node, group_id):
-    return node.group(group_id).status().last_index
-
-
-def replica_of(node, group_id):
-    return Replica(driver_of(node.group(group_id)))
-
-
-def stuck(node, group_id=1):
-    return parts_of(node.up).node.delivery_errors(group_id)
 
 
 def courier_tasks(nursery):

@@ -4,7 +4,9 @@ import pytest
 import trio
 
 import trioraft
+from tests.support.exchange.failures import Shop, letters
 from tests.support.exchange.kit import Account, Group, restored, settle
+from tests.support.exchange.nodes import boxes, is_drained, last_index, replica_of, stuck
 from tests.support.manager.cluster import eventually
 from trioraft import BusyError, ConfigError, GroupConfig, command, step
 from trioraft.manager.service._methods import METHODS
@@ -13,50 +15,6 @@ from trioraft.replicated import calls_of
 from trioraft.replicated._strict import STRICT_CALL
 from trioraft.replicated.exchange import _exchange, _letters
 from trioraft.wire import decode_value
-
-from .test_courier import Other, boxes, is_drained, last_index, replica_of, stuck
-
-
-class Shop(trioraft.Replicated):
-    def __init__(self):
-        self.is_open, self.done = False, []
-
-    @command
-    def open(self):
-        self.is_open = True
-
-    @command
-    def work(self, item, mark="!"):
-        if not self.is_open:
-            raise ValueError(f"closed for {item}")
-        self.done.append((item, self.context.failure and self.context.failure.text))
-
-    @command
-    def later(self, delay, items):
-        for item in items:
-            self.context.set_timer(f"timer {item}"[:20], delay, Shop.work, item)
-
-    @command
-    def post(self, target, items):
-        for item in items:
-            self.context.send(target, Shop.work, item)
-
-    @command
-    def post_handled(self, target, item):
-        self.context.send(target, Shop.work, item).on_error(Shop.work, "handler")
-
-    @command
-    def post_missing(self, target):
-        self.context.send(target, Other.missing)
-
-    @command
-    def enqueue(self, target, items):
-        for item in items:
-            self.context.send(target, Queue.put, item)
-
-    @command
-    def enqueue_handled(self, target, item):
-        self.context.send(target, Queue.put, item).on_error(Shop.work, item)
 
 
 class Small(Queue):
@@ -68,10 +26,6 @@ def strict(id):
     group = Group(id, Shop)
     group.apply(STRICT_CALL)
     return group
-
-
-def letters(machine):
-    return dict(calls_of(machine).state.exchange.letters.oldest())
 
 
 def jobs(queue):

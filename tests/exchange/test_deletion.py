@@ -5,14 +5,13 @@ from contextlib import suppress
 import pytest
 import trio
 
+from tests.support.exchange.nodes import Alarm, become_idle, restart_all
 from tests.support.manager.cluster import eventually, running_cluster, slow
 from trioraft import PlacementConfig, RaftError, step
 from trioraft.group import driver_of
 from trioraft.manager import DIRECTORY, _draining
 from trioraft.manager._manager_base import parts_of
 from trioraft.objects import Counter
-
-from .test_resumption import Alarm, become_idle, restart_all
 
 PLACEMENT = PlacementConfig(objects=[Alarm, Counter], directory=[1, 2, 3])
 

@@ -4,17 +4,16 @@ import pytest
 import trio
 
 import trioraft
-from tests.manager.placement.test_placement import placing
 from tests.support.exchange.kit import Group, restored, settle
+from tests.support.exchange.nodes import SLOW_BEAT
 from tests.support.manager.cluster import eventually, running_cluster
+from tests.support.manager.placement import placing
 from trioraft import PlacementConfig, command
 from trioraft.manager import node_report
 from trioraft.replicated._strict import STRICT_CALL
 from trioraft.replicated.exchange import summarize
 from trioraft.replicated.exchange._commands import _name_in
 from trioraft.wire import encode_value
-
-from .test_courier import SLOW_BEAT
 
 
 class Base(trioraft.Replicated):

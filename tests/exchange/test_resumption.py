@@ -8,8 +8,9 @@ import trio
 import trio.lowlevel
 
 import trioraft
+from tests.support.exchange.nodes import Alarm, become_idle, restart_all
 from tests.support.manager.cluster import BASE, Cluster, Journal, eventually, running_cluster
-from trioraft import GroupConfig, PlacementConfig, Replicated, command, step
+from trioraft import GroupConfig, PlacementConfig, step
 from trioraft.cli._backup import back_up, make_cluster, read_contents
 from trioraft.client import connect_node
 from trioraft.manager import DIRECTORY
@@ -21,35 +22,10 @@ from trioraft.storage import MultiRaftStorage, Renewal, SimulatedDisk, _idle_fil
 pytestmark = pytest.mark.usefixtures("crashes")
 
 
-class Alarm(Replicated):
-    def __init__(self):
-        self.rung = 0
-
-    @command
-    def set(self, delay):
-        # No scan of the code could tell that this sets a timer.
-        getattr(self.context, "_".join(["call", "later"]))(delay, Alarm.ring)  # noqa: FLY002
-
-    @command
-    def ring(self):
-        self.rung += 1
-
-    @command
-    def post(self, target):
-        self.context.send(target, Alarm.ring)
-
-
 def rung(cluster, group_id):
     """Return the count of each running node's replica, without opening it."""
     groups = [node.up.groups.get(group_id) for node in cluster.running()]
     return [group and group.machine.rung for group in groups]
-
-
-async def restart_all(cluster, *node_ids):
-    await cluster.crash(*(node.node_id for node in cluster.running()), keep="none")
-    for node in cluster.nodes.values():
-        await node.done.wait()
-    await cluster.start(*node_ids)
 
 
 def lose_markers(cluster):
@@ -59,10 +35,6 @@ def lose_markers(cluster):
 
     for node in cluster.nodes.values():
         node.disk.hook = fail
-
-
-async def become_idle():
-    await trio.sleep(2 * IDLE_SECONDS + 0.5)
 
 
 def open_groups(cluster):

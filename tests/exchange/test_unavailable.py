@@ -3,13 +3,13 @@
 import pytest
 import trio
 
+from tests.support.exchange.failures import lock_for_a_lost_coordinator
 from tests.support.exchange.kit import Account, Group, restored, settle
+from tests.support.exchange.nodes import SLOW_BEAT, is_drained, replica_of
 from tests.support.manager.cluster import eventually, running_cluster
 from trioraft import TransactionAbortedError, step
 from trioraft.manager.courier._courier import TRANSACTION_TIMEOUT
 from trioraft.replicated import calls_of
-
-from .test_courier import SLOW_BEAT, is_drained, replica_of
 
 
 def marked():
@@ -84,13 +84,6 @@ def test_a_decision_that_contradicts_a_settlement_is_reported():
 async def aborts(node, *steps):
     with pytest.raises(TransactionAbortedError):
         await node.atomically(*steps)
-
-
-async def lock_for_a_lost_coordinator(node, group_id):
-    """Lock a group for a transaction whose coordinator never decides."""
-    stand_in, target = Group(99, Account), Group(100, Account)
-    stand_in.begin(5, (stand_in, "add", 0), (target, "add", 0))
-    await replica_of(node, group_id).propose("deliver", **stand_in.deliveries(target)[0])
 
 
 @pytest.mark.parametrize("has_accepted", [False, True])

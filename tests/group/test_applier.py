@@ -6,20 +6,18 @@ import errno
 import threading
 import time
 from collections.abc import Iterable, Iterator
-from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 import trio
 
 import trioraft
+from tests.support.group.applier import AT, Bench
 from tests.support.group.taking_kit import (
-    KEY,
     BlockingRecorder,
     Caller,
     Gate,
     Recorder,
-    Shelf,
     encoded,
     entry,
     until,
@@ -28,56 +26,9 @@ from trioraft import ApplyContext, StateMachineError, StorageError
 from trioraft._errors import CorruptSnapshotError, SnapshotError
 from trioraft._types import EntryId
 from trioraft.core import Entry, EntryKind
-from trioraft.group._applier import SLICE, SLICE_SECONDS, Applier
-from trioraft.group._codec import ValueCodec
-from trioraft.group._host import ApplyThreads, Host
-from trioraft.group._inbox import Inbox
+from trioraft.group._applier import SLICE, SLICE_SECONDS
 from trioraft.group._views import IndexPassedError
-from trioraft.sessions._waiter import Proposals, Question
-from trioraft.storage import LogStorage
-
-AT = EntryId(2, 10)
-
-
-class Bench:
-    """An applier that the test steps manually."""
-
-    def __init__(self, machine: Recorder, patience: float = 0.2) -> None:
-        self.machine, self.proposals, self.shelf = machine, Proposals(), Shelf()
-        self.wakes = 0
-        self.slow: list[tuple[str, float]] = []
-        self.threads = ApplyThreads(trio.CapacityLimiter(2), patience)
-        self.applier = Applier(
-            KEY,
-            machine,
-            ValueCodec(),
-            self.proposals,
-            cast(LogStorage, SimpleNamespace(snapshots=self.shelf)),
-            cast(Inbox, SimpleNamespace(wake=self._wake)),
-            cast(
-                Host,
-                SimpleNamespace(node_id=1, apply_threads=self.threads, loop_blocked=self._blocked),
-            ),
-        )
-
-    def _blocked(self, group_id: int, code: str, seconds: float) -> None:
-        assert group_id == KEY.group_id
-        self.slow.append((code, seconds))
-
-    def _wake(self) -> None:
-        self.wakes += 1
-
-    async def turn(self) -> None:
-        """Run one step and wait for its tasks. Raise any error that would stop the group."""
-        failure: Exception | None = None
-        with trio.fail_after(10):
-            async with trio.open_nursery() as nursery:
-                try:
-                    self.applier.work(nursery)
-                except Exception as error:  # noqa: BLE001
-                    failure = error
-        if failure is not None:
-            raise failure
+from trioraft.sessions._waiter import Question
 
 
 class TestCommands:

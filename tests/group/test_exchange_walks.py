@@ -6,8 +6,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.group.test_walks import ROWS, Item, is_on_loop, restart, spying
 from tests.support.atomic.kit import Account, two_nodes
+from tests.support.group.walks import ROWS, Item, is_on_loop, restart, spying
 from tests.support.manager.cluster import eventually
 from tests.support.plugins.clocks import Gate
 from trioraft import step

@@ -6,8 +6,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.group.test_walks import ROWS, Stock, StrictStock, spying
 from tests.support.atomic.kit import two_nodes
+from tests.support.group.walks import ROWS, Stock, StrictStock, spying
 from tests.support.manager.cluster import eventually, running_cluster
 from tests.support.plugins.clocks import Gate
 from trioraft.group import _requests, driver_of

@@ -10,17 +10,15 @@ import pytest
 import trio
 import trio.testing
 
+from tests.support.group.applier import Bench, Caller
 from tests.support.group.taking_kit import Recorder
 from tests.support.manager.cluster import Cluster, eventually, running_cluster
+from tests.support.manager.groups import leader_and_other
 from trioraft import GroupStoppedError, NotLeaderError, OutcomeUnknownError, ProposalDroppedError
 from trioraft._types import NOTHING, EntryId
 from trioraft.core import Raft
 from trioraft.group._leadership import OutcomeResolver
 from trioraft.sessions._waiter import Proposals, Waiter
-
-from ..manager.test_reads import leader_and_other
-from .test_applier import Bench
-from .test_parts import Caller
 
 
 class TestProposals:

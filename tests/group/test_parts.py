@@ -7,7 +7,6 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any
 
 import pytest
 import trio
@@ -16,6 +15,7 @@ import trio.testing
 import trioraft
 from tests.support.core.harness import TIMING, make_leader
 from tests.support.core.ports import Noted
+from tests.support.group.applier import Caller
 from tests.support.plugins.clocks import jump
 from trioraft._types import EntryId, Member
 from trioraft.core import (
@@ -45,18 +45,6 @@ from trioraft.group._stepper import Stepper, WriteGate
 from trioraft.sessions._waiter import Proposals, Waiter
 
 HEARTBEAT = Heartbeat(Member(1), Member(2), 1, 0)
-
-
-class Caller:
-    def __init__(self) -> None:
-        self.result: Any = None
-        self.error: Exception | None = None
-
-    def succeed(self, result: Any) -> None:
-        self.result = result
-
-    def fail(self, error: Exception) -> None:
-        self.error = error
 
 
 class MessageBatcher(trio.abc.Instrument):

@@ -10,11 +10,10 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.support.group.applier import AT, Bench
 from tests.support.group.taking_kit import BlockingRecorder, Caller, Recorder, encoded, entry
 from trioraft import ApplyContext, QueryFailedError
 from trioraft.sessions._waiter import Question
-
-from .test_applier import AT, Bench
 
 
 class Asked(Recorder):

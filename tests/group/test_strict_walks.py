@@ -7,8 +7,8 @@ import dataclasses
 import pytest
 
 import trioraft
-from tests.group.test_walks import applier_of, spying
 from tests.support.atomic.kit import two_nodes
+from tests.support.group.walks import applier_of, spying
 from trioraft.replicated import _journal
 
 

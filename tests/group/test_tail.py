@@ -10,6 +10,7 @@ import pytest
 import trio
 import trio.testing
 
+from tests.support.group.applier import Bench
 from tests.support.group.taking_kit import Recorder, entry
 from trioraft import AppliedEntry, ConfigError, GroupStoppedError, Reset, StorageError
 from trioraft._types import EntryId
@@ -19,8 +20,6 @@ from trioraft.group._status import Tail
 from trioraft.sessions._session_table import encode_call, encode_open
 from trioraft.storage import LogStorage
 from trioraft.wire import encode_value
-
-from .test_applier import Bench
 
 
 @attrs.define(eq=False)

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 import trioraft
-from tests.test_pages import ADDRESSES, blocks, nodes, run
+from tests.support.pages import ADDRESSES, blocks, nodes, run
 
 
 @pytest.mark.processes

@@ -9,9 +9,9 @@ from starlette.routing import Mount
 
 import trioraft
 from examples.launcher.ports import free_ports
-from tests.support import progress
-from tests.support.dev_cluster import ROOT, listens
-from tests.test_pages import Counter, nodes, run
+from tests.support import ROOT, progress
+from tests.support.dev_cluster import listens
+from tests.support.pages import Counter, nodes, run
 
 TEXT = (ROOT / "docs" / "embedding.md").read_text()
 ADDRESS = re.compile(r"127\.0\.0\.1:\d+")

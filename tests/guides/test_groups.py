@@ -4,7 +4,7 @@ import shlex
 
 import pytest
 
-from tests.test_pages import blocks
+from tests.support.pages import blocks
 
 PAGE = "docs/groups.md"
 

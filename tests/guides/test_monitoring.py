@@ -6,8 +6,7 @@ from functools import partial
 
 import pytest
 
-from tests.support import progress
-from tests.support.dev_cluster import ROOT
+from tests.support import ROOT, progress
 
 pytestmark = pytest.mark.processes
 

@@ -1,6 +1,6 @@
 import pytest
 
-from tests.test_pages import commands
+from tests.support.pages import commands
 
 PAGE = "docs/sqlite.md"
 

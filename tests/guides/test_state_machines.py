@@ -4,7 +4,7 @@ import pytest
 import trio
 
 import trioraft
-from tests.test_pages import nodes, run
+from tests.support.pages import nodes, run
 
 
 class Total(trioraft.StateMachine):

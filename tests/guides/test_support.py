@@ -2,7 +2,8 @@
 
 import re
 
-from tests.support.compat.releases import RELEASES, ROOT
+from tests.support import ROOT
+from tests.support.compat.releases import RELEASES
 from trioraft._features import FEATURE_LEVEL
 
 

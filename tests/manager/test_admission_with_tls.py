@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from examples.launcher.ports import free_ports
-from tests.manager.test_new_nodes import live_peers, until
 from tests.support.certificates import Mint
+from tests.support.manager.faults import live_peers, until
 from trioraft import (
     MemoryStorage,
     MultiRaftConfig,

@@ -13,6 +13,7 @@ import trio
 import trioraft
 from tests.support.client.kit import connect
 from tests.support.manager.cluster import eventually, running_cluster
+from tests.support.manager.placement import placing, settle
 from trioraft import (
     ConfigError,
     GroupNotFoundError,
@@ -27,8 +28,6 @@ from trioraft.client import _connection
 from trioraft.manager.placement._reconciler import Reconciler
 from trioraft.objects import Counter, Lock, Map
 from trioraft.transport import MultiplexedTransport
-
-from .placement.test_placement import placing, settle
 
 
 class Ledger(Replicated):

@@ -15,6 +15,7 @@ import trio.testing
 
 import trioraft
 from tests.support.manager.cluster import Cluster, Journal, SimNode, eventually, running_cluster
+from tests.support.manager.faults import resend_no_responses
 from tests.support.plugins.clocks import Gate
 from trioraft import (
     BusyError,
@@ -27,8 +28,6 @@ from trioraft import (
     command,
     query,
 )
-
-from .test_lost_responses import resend_no_responses
 
 E = 1.0
 """The election timeout."""

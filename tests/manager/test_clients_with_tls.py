@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -13,75 +11,24 @@ import trio
 
 from tests.support.certificates import Mint
 from tests.support.cli.kit import run
-from tests.support.manager.cluster import Journal
+from tests.support.client.sockets import Note, node
 from tests.support.transport.kit import FakeReceiver, identity
 from trioraft import (
     ConfigError,
-    MemoryStorage,
     NotAllowedError,
-    Replicated,
-    Rights,
     RpcServerConfig,
-    TcpTransport,
-    TlsConfig,
     TransferRefusedError,
     TransportError,
-    command,
     connect,
-    open_manager,
-    query,
 )
 from trioraft.client import connect_node
 from trioraft.transport import Credentials, RpcServer, open_stream, parse_address
 from trioraft.transport._handshake import CONTROL, introduce
 
-CLIENTS = {
-    "ops": Rights({"read", "operate"}),
-    "lost": Rights(()),
-    "writer": Rights({"command"}),
-    "reader": Rights({"query"}, groups={8}),
-}
-
-
-class Note(Replicated):
-    """Stores one string."""
-
-    def __init__(self) -> None:
-        self.text = ""
-
-    @command
-    def write(self, text: str) -> None:
-        self.text = text
-
-    @query
-    def read(self) -> str:
-        return self.text
-
 
 @pytest.fixture
 def mint(tmp_path: Path) -> Mint:
     return Mint(tmp_path)
-
-
-@asynccontextmanager
-async def node(
-    tls: TlsConfig | None, clients: Mapping[str, Rights] = CLIENTS, **config: Any
-) -> AsyncIterator[str]:
-    """Run node 1 of cluster "test" as the sole voter of groups 7 and 8, and yield its address."""
-    with trio.fail_after(60):
-        async with open_manager(
-            node_id=1,
-            cluster_id="test",
-            storage=MemoryStorage(),
-            transport=TcpTransport(),
-            server=RpcServerConfig(bind_addr="127.0.0.1:0", **config),
-            tls=tls,
-            clients=clients,
-        ) as manager:
-            await manager.add_group(7, Journal(), members={1})
-            await manager.add_group(8, Note(), members={1})
-            await manager.get_group(7).wait_leader()
-            yield manager.bound_addresses[0]
 
 
 @pytest.mark.real

@@ -5,62 +5,20 @@ from __future__ import annotations
 import pytest
 import trio
 
-from tests.manager.placement.test_placement import placing
 from tests.support.client.kit import Balancer, connect
 from tests.support.manager.cluster import eventually, running_cluster, slow
+from tests.support.manager.placement import placing
+from tests.support.manager.versions import deploy, releases, shop
 from trioraft import (
     ChangeRefusedError,
     CommandFailedError,
     PlacementConfig,
     QueryFailedError,
-    Replicated,
     VersionError,
-    command,
-    query,
 )
 from trioraft.manager import DIRECTORY, group_report
 from trioraft.objects import Call, calls_of
 from trioraft.replicated._methods import UPGRADE
-
-
-def shop(version, name="Shop"):
-    """Return the `Shop` class as it is in the release with this version."""
-
-    class Shop(Replicated):
-        def __init__(self):
-            self.orders = 0
-
-        @command
-        def order(self):
-            self.orders += 1
-
-        @command
-        def fail(self):
-            raise KeyError("note")
-
-        @query
-        def fail_to_read(self):
-            raise KeyError("note")
-
-        if version > 1:
-
-            @command(version=version)
-            def reset(self):
-                self.orders = 0
-
-    Shop.__name__ = name
-    return Shop
-
-
-def releases(classes):
-    return running_cluster(machine_of=lambda node_id: classes[node_id]())
-
-
-async def deploy(cluster, classes, node_id, kind):
-    classes[node_id] = kind
-    if cluster.nodes[node_id].manager is not None:
-        await cluster.quit(node_id, crash=True)
-    await cluster.start(node_id)
 
 
 @pytest.mark.parametrize("old_name", ["Shop", "FormerName"])

@@ -8,11 +8,10 @@ import pytest
 import trio
 
 from tests.support.manager.cluster import Cluster
+from tests.support.manager.levels import lead, machine
 from trioraft import NotYet, Replicated, command, query
 from trioraft.core import CommitNotice, CommitRequest
 from trioraft.manager._dispatcher import Dispatcher
-
-from .test_feature_levels import lead, machine
 
 PROMPT = 0.015
 """A message takes up to 2 ms, and node heartbeats are 100 ms apart."""

@@ -11,15 +11,14 @@ import trio
 import trio.testing
 
 from tests.support.manager.cluster import Cluster, eventually, propose_until_done, running_cluster
+from tests.support.manager.divergence import Tables, account_of, told
 from trioraft import (
-    ApplyContext,
     DigestFailed,
     ReplicaDiffers,
     ReplicaDiffersError,
     ReplicaHealed,
     ReplicasDisagree,
     Replicated,
-    StateMachine,
     command,
     query,
 )
@@ -50,19 +49,6 @@ class Account(Replicated):
 
 class BlockingAccount(Account):
     blocking = True
-
-
-def account_of(cluster: Cluster, node_id: int) -> Any:
-    return cluster.nodes[node_id].machines[1]
-
-
-def told(cluster: Cluster, kind: type) -> dict[int, list[Any]]:
-    """Return the events of one type, by node id."""
-    return {
-        node_id: node.events.of(kind)
-        for node_id, node in cluster.nodes.items()
-        if node.events.of(kind)
-    }
 
 
 async def settle(cluster: Cluster, value: int) -> None:
@@ -241,27 +227,6 @@ async def test_a_diverged_learner_is_repaired() -> None:
             await add(cluster)
             await eventually(lambda: told(cluster, ReplicaHealed).keys() == {4})
             await settle(cluster, 10)
-
-
-class Tables(StateMachine):
-    """A custom state machine that defines its own digest."""
-
-    def __init__(self) -> None:
-        self.tables: dict[str, int] = {"a": 0, "b": 0}
-        self.trouble: Exception | None = None
-
-    def apply(self, command: str, context: ApplyContext) -> int:
-        self.tables[command] += 1
-        return self.tables[command]
-
-    def query(self, query: str) -> int:
-        return self.tables[query]
-
-    def digest(self) -> Any:
-        if self.trouble is not None:
-            raise self.trouble
-        tables = self.tables.copy()
-        return lambda: {name: str(value).encode() for name, value in tables.items()}
 
 
 class OneDigest(Tables):

@@ -11,10 +11,10 @@ import attrs
 import pytest
 import trio
 
-from tests.manager.test_stores import sees
 from tests.support.manager.cluster import Cluster, eventually, running_cluster
+from tests.support.manager.faults import problems, sees
 from trioraft import TransportError
-from trioraft.manager import node_report, why_not_ready
+from trioraft.manager import why_not_ready
 from trioraft.transport import Caller
 from trioraft.transport._handshake import greet
 from trioraft.wire import Hello, Origin
@@ -54,11 +54,6 @@ async def rejection(cluster: Cluster, hello: Hello) -> str | None:
         except TransportError as error:
             return error.kind
     return None
-
-
-def problems(cluster: Cluster, node_id: int) -> dict[str, str]:
-    found = node_report(cluster.nodes[node_id].up)["problems"]
-    return {each["kind"]: f"{each['title']}. {each['text']}" for each in found}
 
 
 @pytest.mark.parametrize(

@@ -2,68 +2,19 @@
 
 from __future__ import annotations
 
-from contextlib import asynccontextmanager
 from unittest.mock import patch
 
 import pytest
 import trio
 
 from tests.support.client.kit import connect
-from tests.support.manager.cluster import Cluster, Journal, eventually
+from tests.support.manager.cluster import Journal, eventually
+from tests.support.manager.levels import Levels, lead, levels, machine, nodes, start_old
 from trioraft import ChangeRefusedError, GroupConfig, Replicated, VersionError, command, migration
 from trioraft._features import FEATURE_LEVEL
 from trioraft.group import driver_of
 from trioraft.manager import node_report
-from trioraft.objects import Map, calls_of, library_method
-from trioraft.replicated._methods import of_library
-
-
-class Levels(Replicated):
-    """Records the level at which each command was applied."""
-
-    def __init__(self):
-        self.seen = []
-
-    @command
-    def note(self):
-        self.seen.append(calls_of(self).state.level)
-        return self.seen[-1]
-
-    @of_library(1)
-    @command
-    def added(self):
-        return "library"
-
-
-async def start_old(cluster, *node_ids):
-    with patch("trioraft._features.FEATURE_LEVEL", 0):
-        await cluster.start(*node_ids)
-
-
-@asynccontextmanager
-async def nodes(*, new=(), old=(), machine=Levels, **options):
-    with trio.fail_after(120):
-        async with trio.open_nursery() as nursery:
-            cluster = Cluster(nursery, machine=machine, **options)
-            if new:
-                await cluster.start(*new)
-            if old:
-                await start_old(cluster, *old)
-            yield cluster
-            nursery.cancel_scope.cancel()
-
-
-def levels(cluster):
-    return {node.group().status().feature_level for node in cluster.running() if node.up.groups}
-
-
-def machine(cluster, node_id):
-    return cluster.nodes[node_id].group().machine
-
-
-async def lead(cluster, node_id):
-    if (leader := await cluster.leader()).node_id != node_id:
-        await leader.group().transfer_leadership(node_id)
+from trioraft.objects import Map, library_method
 
 
 @pytest.mark.parametrize("count", [1, 3])

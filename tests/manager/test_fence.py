@@ -7,11 +7,10 @@ from collections.abc import Callable, Mapping, Sequence
 import pytest
 import trio
 
-from tests.manager.placement.test_placement import Jobs, directory_of, placing, settle
-from tests.manager.test_duplicates import problems
-from tests.manager.test_stores import replace_disk, sees
 from tests.support.client.kit import connect
 from tests.support.manager.cluster import Cluster, address_of, eventually, running_cluster
+from tests.support.manager.faults import lose_disks, problems, replace_disk, sees
+from tests.support.manager.placement import Jobs, directory_of, placing, settle
 from trioraft import PlacementConfig, TransportError
 from trioraft._types import DIRECTORY
 from trioraft.manager import why_not_ready
@@ -27,12 +26,6 @@ def fenced(cluster: Cluster) -> list[int]:
 
 def with_voters(voters: Mapping[int, Sequence[int]]) -> Callable[[int], PlacementConfig]:
     return lambda node_id: PlacementConfig(objects=[Jobs], directory=voters.get(node_id, [1, 2, 3]))
-
-
-async def lose_disks(cluster: Cluster, *node_ids: int) -> None:
-    for node_id in node_ids:
-        await replace_disk(cluster, node_id)
-    await cluster.start(*node_ids)
 
 
 async def test_two_empty_nodes_form_no_cluster() -> None:

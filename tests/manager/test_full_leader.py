@@ -6,12 +6,11 @@ import pytest
 import trio
 
 from tests.support.client.kit import connect
+from tests.support.client.tallies import Tally
 from tests.support.manager.cluster import eventually, running_cluster
+from tests.support.manager.groups import Shelf, leader_and_other
 from trioraft import BusyError, MultiRaftConfig, OutcomeUnknownError
 from trioraft.storage import DiskCall
-
-from ..client.test_connect import Tally
-from .test_reads import Shelf, leader_and_other
 
 ELECTION = MultiRaftConfig().election_timeout
 

@@ -11,9 +11,8 @@ import trio
 import trio.testing
 
 from tests.support.manager.cluster import Journal, running_cluster
+from tests.support.manager.groups import leader_and_other
 from trioraft import ApplyContext, GroupConfig, OutcomeUnknownError, ProposalDroppedError, RaftError
-
-from .test_reads import leader_and_other
 
 
 class Exiting(Journal):

@@ -21,6 +21,7 @@ from tests.support.manager.cluster import (
     running_cluster,
     slow,
 )
+from tests.support.manager.nodes import TIMING
 from tests.support.plugins.clocks import jump
 from trioraft import MemoryNetwork, MemoryStorage, MemoryTransport, MultiRaftConfig, open_manager
 from trioraft._types import EntryId, GroupKey
@@ -29,8 +30,6 @@ from trioraft.group import RaftGroup, driver_of
 from trioraft.manager._peers import HeartbeatLink
 from trioraft.storage import DiskCall
 from trioraft.wire import Envelope, PulseKind, PulseLine, RequestKind
-
-from .test_node_heartbeats import TIMING
 
 
 class Caller:

@@ -15,10 +15,9 @@ from tests.support.manager.cluster import (
     propose_until_done,
     running_cluster,
 )
+from tests.support.manager.faults import damage
+from tests.support.manager.groups import Shelf, applied, change, leader_and_other, others
 from trioraft import ConfigError, CorruptLogError, GroupExistsError, NotLeaderError, StaleRead
-
-from .test_membership import applied, change, others
-from .test_reads import Shelf, leader_and_other
 
 
 async def restart(cluster: Cluster, node: SimNode) -> None:
@@ -135,14 +134,6 @@ async def test_a_joined_replica_that_is_never_added_stays_passive() -> None:
             await joined.up.remove_group(1)
             assert joined.up.group_ids == []
             assert others(cluster, leader, joined)
-
-
-def damage(node: SimNode, command: bytes) -> None:
-    """Flip one bit of a command in the log of a stopped node."""
-    path = "/data/wal/00000001.wal"
-    data = bytearray(node.disk.contents(path))
-    data[data.rindex(command)] ^= 1
-    node.disk.overwrite(path, bytes(data))
 
 
 async def test_a_corrupt_replica_is_replaced_by_a_new_one_on_the_same_node() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from typing import Any
 
 import pytest
 import trio
@@ -11,30 +10,12 @@ import trio.testing
 
 import trioraft
 from tests.support.manager.cluster import Journal, eventually, propose_until_done, running_cluster
-from trioraft import (
-    GroupConfig,
-    MemoryNetwork,
-    MemoryTransport,
-    StateMachine,
-    StorageConfig,
-    WalStorage,
-    open_manager,
-)
+from tests.support.manager.nodes import node
+from trioraft import GroupConfig, StateMachine
 from trioraft.manager._hosting import PendingHeartbeatLines
 from trioraft.storage import SimulatedDisk
 
 pytestmark = pytest.mark.usefixtures("crashes")
-
-
-def node(disk: SimulatedDisk, **options: Any) -> Any:
-    return open_manager(
-        node_id=1,
-        cluster_id="c",
-        storage=WalStorage(StorageConfig(base_dir="/data"), disk=disk.mount()),
-        transport=MemoryTransport(MemoryNetwork()),
-        addresses={1: "127.0.0.1:1", 2: "127.0.0.1:2"},
-        **options,
-    )
 
 
 async def write_groups(disk: SimulatedDisk, *group_ids: int) -> None:

@@ -11,10 +11,9 @@ import trio
 import trio.testing
 
 from tests.support.manager.cluster import Cluster, SimNode, propose_until_done, running_cluster
+from tests.support.manager.groups import Shelf
 from tests.support.plugins.clocks import jump
 from trioraft import GroupConfig, RaftError
-
-from .test_reads import Shelf
 
 LEASES = GroupConfig(lease_reads=True)
 

@@ -10,8 +10,9 @@ import attrs
 import pytest
 import trio
 
-from tests.replicated.test_batches import Plain
 from tests.support.manager.cluster import Cluster, Journal, SimNode, eventually
+from tests.support.manager.faults import resend_no_responses
+from tests.support.replicated.batches import Plain
 from trioraft import (
     BusyError,
     GroupConfig,
@@ -90,11 +91,6 @@ async def running_pair(
             await trio.sleep(2)  # past the rate limit on redialling
             yield Pair(cluster, leader, cluster.nodes[leader.node_id % 3 + 1])
             nursery.cancel_scope.cancel()
-
-
-def resend_no_responses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make the loss of a response final."""
-    monkeypatch.setattr(_responses.Responses, "flush", lambda _: None)
 
 
 def act_as_older(monkeypatch: pytest.MonkeyPatch, role: str | None) -> None:

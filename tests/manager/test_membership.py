@@ -9,44 +9,9 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.support.manager.cluster import (
-    Cluster,
-    SimNode,
-    eventually,
-    propose_until_done,
-    running_cluster,
-)
-from trioraft import ChangeRefusedError, ConfigError, GroupConfig, RaftGroup
-
-
-async def change(
-    group: RaftGroup, voters: set[int], learners: set[int] = frozenset(), **options: Any
-) -> int:  # type: ignore[assignment]
-    """Change the membership, retrying after transient rejections."""
-    with trio.fail_after(60):
-        while True:
-            try:
-                return await group.change_membership(voters=voters, learners=learners, **options)
-            except trioraft.NotLeaderError:
-                await trio.sleep(0.05)
-            except ChangeRefusedError as error:
-                if error.kind not in (
-                    "term_not_begun",
-                    "change_pending",
-                    "joint_in_progress",
-                    "learner_behind",
-                    "learner_silent",
-                ):
-                    raise
-                await trio.sleep(0.2)
-
-
-def others(cluster: Cluster, *nodes: SimNode) -> list[SimNode]:
-    return [node for node in cluster.running() if node not in nodes and 1 in node.up.groups]
-
-
-async def applied(node: SimNode, commands: list[Any]) -> None:
-    await eventually(lambda: 1 in node.machines and node.machines[1].commands == commands)
+from tests.support.manager.cluster import eventually, propose_until_done, running_cluster
+from tests.support.manager.groups import applied, change, others
+from trioraft import ChangeRefusedError, ConfigError, GroupConfig
 
 
 async def test_a_new_node_catches_up_and_then_votes() -> None:

@@ -14,8 +14,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.manager.placement.test_placement import Jobs, placing, settle
 from tests.support.manager.cluster import eventually
+from tests.support.manager.placement import Jobs, placing, settle
 from trioraft import Role, RoleChanged
 from trioraft._types import DIRECTORY, PLACED_IDS
 from trioraft.cli._arguments import id_or_name

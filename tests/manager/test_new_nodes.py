@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from tests.support.manager.faults import live_peers, until
 from trioraft import (
     BusyError,
     ConfigError,
@@ -91,16 +92,6 @@ class Nodes:
             )
 
         await until(have_met)
-
-
-def live_peers(node):
-    return {node_id for node_id, peer in node.status().peers.items() if peer.live}
-
-
-async def until(condition):
-    with trio.fail_after(60):
-        while not condition():
-            await trio.sleep(0.25)
 
 
 @asynccontextmanager

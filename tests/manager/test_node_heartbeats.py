@@ -6,13 +6,11 @@ import random
 
 import pytest
 
+from tests.support.manager.nodes import TIMING
 from trioraft import ConfigError
 from trioraft._types import EntryId, GroupKey
-from trioraft.core import Timing
 from trioraft.manager._peers import REFUSALS_MAX, HeartbeatLink
 from trioraft.wire import PULSE_LINES_MAX, Pulse, PulseKind, PulseLine
-
-TIMING = Timing(heartbeat_interval=100, election_timeout=1000)
 
 
 def attach(group: int, term: int = 1) -> PulseLine:

@@ -11,49 +11,20 @@ import trio.testing
 
 import trioraft
 from tests.support.manager.cluster import (
-    Cluster,
     Journal,
     SimNode,
     eventually,
     propose_until_done,
     running_cluster,
 )
+from tests.support.manager.groups import Shelf, leader_and_other
 from trioraft import ApplyContext, BusyError, ReadLevel, StaleRead
 
 LEVELS: Final[tuple[ReadLevel, ...]] = ("linearizable", "follower")
 
 
-class Shelf(Journal):
-    """A journal with queries that return its contents or raise errors."""
-
-    declared_errors = (ValueError, LookupError)
-
-    def query(self, query: Any) -> Any:
-        match query:
-            case "count":
-                return len(self.commands)
-            case "all":
-                return list(self.commands)
-            case "set":
-                return {1, 2}
-            case "exit":
-                raise SystemExit
-            case ["declared", text]:
-                raise LookupError(text)
-            case ["bug", text]:
-                raise RuntimeError(text)
-        return None
-
-
 class BlockingShelf(Shelf):
     blocking = True
-
-
-async def leader_and_other(cluster: Cluster) -> tuple[SimNode, SimNode]:
-    leader = await cluster.leader()
-    other = next(node for node in cluster.nodes.values() if node is not leader)
-    await other.group().wait_leader()
-    return leader, other
 
 
 @pytest.mark.parametrize("machine", [Shelf, BlockingShelf])

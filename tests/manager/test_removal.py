@@ -11,11 +11,10 @@ import trio.testing
 
 import trioraft
 from tests.support.manager.cluster import Journal
+from tests.support.manager.nodes import node
 from tests.support.plugins.clocks import Gate
 from trioraft import ApplyContext
 from trioraft.storage import DiskCall, SimulatedDisk
-
-from .test_lazy_start import node
 
 
 class Held(Journal):

@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from tests.support.manager.cluster import eventually
+from tests.support.manager.levels import lead, levels, machine, nodes
 from trioraft import SessionExpiredError, VersionError, WireError
 from trioraft._features import FEATURE_LEVEL
 from trioraft.group import Waiter, driver_of
@@ -23,8 +24,6 @@ from trioraft.sessions._session_table import (
 )
 from trioraft.transport import Caller
 from trioraft.wire import Ask, RequestKind, decode_value, encode_value
-
-from .test_feature_levels import lead, levels, machine, nodes
 
 NOTE = CallCodec().encode(Call("note", 1, {}))
 RIGHTS = dict.fromkeys(("shop", "sensor"), Rights({"command"}))

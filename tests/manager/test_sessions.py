@@ -20,9 +20,8 @@ from tests.support.manager.cluster import (
     propose_until_done,
     running_cluster,
 )
+from tests.support.manager.groups import leader_and_other
 from trioraft import GroupConfig, MultiRaftConfig
-
-from .test_reads import leader_and_other
 
 
 async def logged(node: SimNode) -> list[Any]:

@@ -19,9 +19,8 @@ from tests.support.manager.cluster import (
     running_cluster,
     slow,
 )
+from tests.support.manager.groups import Shelf
 from trioraft import GroupConfig, MultiRaftConfig, SettingDiffers, TcpTransportConfig
-
-from .test_reads import Shelf
 
 LEASES = GroupConfig(lease_reads=True)
 MIB = 1 << 20

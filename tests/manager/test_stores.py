@@ -10,22 +10,11 @@ import trio.testing
 
 import trioraft
 from tests.support.manager.cluster import Cluster, eventually, running_cluster
+from tests.support.manager.faults import replace_disk, sees
 from trioraft._types import GroupKey
 from trioraft.group import Driver, Token
-from trioraft.storage import DiskCall, SimulatedDisk
+from trioraft.storage import DiskCall
 from trioraft.wire import NO_GROUP, Envelope, Forward, NodeAddress
-
-
-def sees(cluster: Cluster, node_id: int, *others: int) -> bool:
-    peers = cluster.nodes[node_id].up.status().peers
-    return all(peers[other].live for other in others)
-
-
-async def replace_disk(cluster: Cluster, node_id: int) -> SimulatedDisk:
-    """Cut the power and put in an empty disk; return the old one."""
-    await cluster.crash(node_id)
-    old, cluster.nodes[node_id].disk = cluster.nodes[node_id].disk, SimulatedDisk(cluster.rng)
-    return old
 
 
 async def test_a_replaced_disk_is_let_in_once_the_old_one_is_forgotten() -> None:

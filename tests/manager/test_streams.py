@@ -12,10 +12,9 @@ import trio.testing
 
 import trioraft
 from tests.support.manager.cluster import SimNode, eventually, propose_until_done, running_cluster
+from tests.support.manager.groups import leader_and_other
 from trioraft import AppliedEntry, GroupConfig, Reset, Role
 from trioraft.group._leadership import KEPT_MAX
-
-from .test_reads import leader_and_other
 
 SMALL = GroupConfig(snapshot_entries=20, keep_entries=5)
 

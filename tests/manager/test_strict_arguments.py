@@ -8,10 +8,10 @@ import pydantic
 import pytest
 import trio
 
-from tests.manager.test_feature_levels import nodes
-from tests.replicated.test_finished import RUNS, Hashed
 from tests.support.client.kit import connect
 from tests.support.manager.cluster import eventually, running_cluster
+from tests.support.manager.levels import nodes
+from tests.support.replicated.arguments import RUNS, Hashed
 from trioraft import (
     EntryTooLargeError,
     NotYet,

@@ -2,48 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 import pytest
 import trio
 
 import trioraft
 from tests.support.manager.cluster import Cluster, eventually, running_cluster
+from tests.support.manager.versions import New, Old
 from trioraft import CommandFailedError, Replicated, VersionError, command, query, step
 from trioraft.objects import Map
 from trioraft.replicated import calls_of
 from trioraft.testing import raft_cluster
-
-
-@dataclass
-class Account:
-    balance: int
-
-
-def define(**keyword):
-    class Bank(Replicated, **keyword):
-        accounts: dict[str, Account]
-
-        def __init__(self) -> None:
-            self.accounts = {"ada": Account(100), "bob": Account(0)}
-
-        @command
-        def pay(self, to: str) -> None:
-            self.accounts["ada"].balance -= 1
-            self.accounts[to].balance += 1
-
-        @command
-        def pay_later(self, to: str) -> None:
-            self.context.call_later(0.1, self.pay, to)
-
-        @query
-        def total(self) -> int:
-            return sum(each.balance for each in self.accounts.values())
-
-    return Bank
-
-
-Old, New = define(), define(strict=True)
 
 
 class Sender(Replicated):

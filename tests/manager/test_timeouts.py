@@ -10,6 +10,7 @@ import trio
 import trio.testing
 
 from tests.support.manager.cluster import Cluster, SimNode, eventually, running_cluster
+from tests.support.manager.groups import Shelf, leader_and_other
 from trioraft import (
     ApplyContext,
     BusyError,
@@ -23,8 +24,6 @@ from trioraft import (
 )
 from trioraft.group import driver_of
 from trioraft.storage import DiskCall
-
-from .test_reads import Shelf, leader_and_other
 
 TIMEOUT: Final = MultiRaftConfig().forward_timeout
 ELECTION: Final = MultiRaftConfig().election_timeout

@@ -18,12 +18,12 @@ import trio
 import trioraft
 from tests.support.certificates import Mint
 from tests.support.manager.cluster import Events
+from tests.support.manager.nodes import opened
 from trioraft import (
     CertificateExpires,
     CertificatesRefused,
     ConfigError,
     MemoryNetwork,
-    MemoryStorage,
     MemoryTransport,
     MultiRaftManager,
     Replicated,
@@ -286,20 +286,6 @@ async def test_a_cluster_goes_from_plain_text_to_tls(tmp_path: Path) -> None:
 
 
 # Configurations that are rejected at startup.
-
-
-def opened(tls: TlsConfig | None, **options: Any) -> Any:
-    return open_manager(
-        **{
-            "node_id": 1,
-            "cluster_id": "test",
-            "storage": MemoryStorage(),
-            "transport": TcpTransport(),
-            "server": RpcServerConfig(bind_addr="127.0.0.1:0"),
-            "tls": tls,
-            **options,
-        }
-    )
 
 
 async def refused(text: str, tls: TlsConfig | None, **options: Any) -> None:

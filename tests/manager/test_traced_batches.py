@@ -15,10 +15,10 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF
 
-from tests.replicated.test_batches import Board, gather
-from tests.replicated.test_shared_reads import LEASES, Pot
 from tests.support.client.kit import connect
 from tests.support.manager.cluster import running_cluster
+from tests.support.replicated.batches import Board, gather
+from tests.support.replicated.queries import LEASES, Pot
 from trioraft import GroupConfig
 from trioraft._features import BATCH_LEVEL
 from trioraft.group import driver_of

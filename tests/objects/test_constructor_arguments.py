@@ -3,10 +3,10 @@
 import pytest
 import trio
 
-from tests.manager.placement.test_placement import placing, settle
 from tests.support.client.kit import connect
 from tests.support.manager.cluster import running_cluster
 from tests.support.manager.deploys import kill_all
+from tests.support.manager.placement import placing, settle
 from trioraft import PlacementConfig
 from trioraft.objects import Queue, Semaphore
 

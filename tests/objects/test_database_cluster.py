@@ -18,6 +18,7 @@ import trioraft
 from tests.support.client.kit import connect
 from tests.support.manager.cluster import Cluster, SimNode, eventually, running_cluster
 from tests.support.objects import kit
+from tests.support.objects.databases import kill
 from trioraft import ConfigError, GroupConfig, MultiRaftConfig
 from trioraft.group import _applier, driver_of
 from trioraft.objects import ReplicatedDatabase, command, query
@@ -89,13 +90,6 @@ async def settle(cluster: Cluster) -> list[Any]:
     states = [rows(node) for node in cluster.running()]
     assert all(state == states[0] for state in states)
     return states[0]
-
-
-async def kill(cluster: Cluster, node_id: int) -> None:
-    await cluster.crash(node_id)
-    done = cluster.nodes[node_id].done
-    assert done is not None
-    await done.wait()
 
 
 async def test_each_command_is_applied_once_while_nodes_are_killed(options: dict[str, Any]) -> None:

@@ -15,6 +15,7 @@ import trio.testing
 
 from tests.support.client.kit import connect
 from tests.support.manager.cluster import Cluster, running_cluster
+from tests.support.objects.databases import kill
 from trioraft import (
     CommandFailedError,
     ConfigError,
@@ -25,8 +26,6 @@ from trioraft import (
 )
 from trioraft.objects import ReplicatedDatabase, command, query
 from trioraft.objects._sqlite import _store
-
-from .test_database_cluster import kill
 
 TABLES = """
     CREATE TABLE users (id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT);

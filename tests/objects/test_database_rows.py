@@ -10,13 +10,11 @@ from typing import Any
 
 import pytest
 
+from tests.support.objects.databases import Replica, look, start
 from trioraft import CommandFailedError
 from trioraft.objects._sqlite import _select
 from trioraft.replicated._methods import Call
 from trioraft.replicated._results import open_answer
-
-from .test_database import Replica
-from .test_database_sql import look, start
 
 LIMIT = 1 << 20
 LARGE = LIMIT - 1000

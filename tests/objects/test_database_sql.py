@@ -12,78 +12,26 @@ import sqlite3
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any
 
 import pytest
 
 from tests.support import progress
 from tests.support.compat.shared import checkout
+from tests.support.objects.databases import Replica, Shop, look, photograph, start
 from trioraft import CommandFailedError, ConfigError, QuotaExceededError, StorageError
-from trioraft.objects import command, query
 from trioraft.objects._sqlite import _codes, _in_memory
 from trioraft.replicated._methods import UPGRADE, Call
 from trioraft.replicated._results import open_answer
 
-from .test_database import Orders, Replica, photograph
-
 ROOT = Path(__file__).parents[2]
 LAST = 2**63 - 1
-
-
-class Shop(Orders):
-    schema: ClassVar = {1: "CREATE TABLE orders (id INTEGER PRIMARY KEY, customer, amount)"}
-
-    @command
-    def each(self, *statements: str) -> list[str]:
-        """Run statements, and continue after errors."""
-        errors = []
-        for statement in statements:
-            try:
-                self.db.execute(statement).fetchall()
-            except sqlite3.Error as error:
-                errors.append(str(error))
-        return errors
-
-    @command
-    def during(self, outer: str, *inner: str) -> None:
-        for _ in self.db.execute(outer):
-            for statement in inner:
-                self.db.execute(statement)
-
-    @command
-    def script_after(self, failing: str, script: str) -> None:
-        with contextlib.suppress(sqlite3.Error):
-            self.db.execute(failing)
-        self.db.cursor().executescript(script)
-
-    @command
-    def use(self, code: str) -> Any:
-        return eval(code, {"db": self.db, "sqlite3": sqlite3})
-
-    @query
-    def look(self, code: str) -> Any:
-        return eval(code, {"db": self.db})
-
-
-def shop(*scripts: str, **keywords: Any) -> Any:
-    schema = dict(enumerate((Shop.schema[1] + ";" + scripts[0], *scripts[1:]), 1))
-    return type("Shop", (Shop,), {"schema": schema}, **keywords)
-
-
-def start(directory: Path, *scripts: str, level: int = 1, **keywords: Any) -> Replica:
-    replica = Replica(directory, shop(*scripts or [""], **keywords))
-    replica.machine._trioraft.state.level = level
-    return replica
 
 
 def upgrade(replica: Replica, version: int = 2) -> Any:
     answer = replica.apply(Call(UPGRADE, version, {}))
     replica.store()
     return open_answer(answer, (), "upgrade", 7)
-
-
-def look(replica: Replica, code: str) -> Any:
-    return open_answer(replica.machine.query_stored(["look", {"code": code}])[0], (), "look", 7)
 
 
 def quota(replica: Replica) -> Any:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.group.test_walks import ROWS, Item, applier_of, returns_to_loop, spying
 from tests.support.atomic.kit import two_nodes
+from tests.support.group.walks import ROWS, Item, applier_of, returns_to_loop, spying
 from tests.support.manager.cluster import eventually
 from tests.support.plugins.clocks import Gate
 from trioraft.objects import Map, _values, _watch

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -15,10 +15,10 @@ import trio.testing
 
 from tests.support.client.kit import connect
 from tests.support.objects import kit
-from tests.support.objects.kit import Client, NodeKilledError, ObjectCluster, running_objects
+from tests.support.objects.kit import Client, NodeKilledError, locks, running_objects
 from tests.support.plugins.clocks import jump
 from tests.support.replicated.kit import OneLog
-from trioraft import ConfigError, GroupStoppedError, Replicated
+from trioraft import ConfigError, GroupStoppedError
 from trioraft._tasks import beside
 from trioraft.manager._clock import NodeClock
 from trioraft.objects import Election, Grant, LeaseLostError, Lock, Semaphore, _places
@@ -39,17 +39,6 @@ class Resource:
         self.refused += token < self.newest
         self.newest = max(self.newest, token)
         return token == self.newest
-
-
-@asynccontextmanager
-async def locks(make: Callable[[], Replicated] = Lock) -> AsyncIterator[tuple[ObjectCluster, Any]]:
-    """Yield a fault-free cluster and the object on node 1, which is a follower."""
-    with trio.fail_after(600):
-        async with running_objects(make, seed=1) as cluster:
-            leader = await cluster.leader()
-            if leader.node_id == 1:
-                await leader.group().transfer_leadership(2)
-            yield cluster, cluster.object(1)
 
 
 async def test_a_lock_has_one_holder_and_is_handed_over_at_once() -> None:

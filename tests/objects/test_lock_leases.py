@@ -7,8 +7,9 @@ from functools import partial
 import pytest
 import trio
 
-from tests.manager.test_feature_levels import machine, nodes
 from tests.support.client.kit import connect
+from tests.support.manager.levels import machine, nodes
+from tests.support.objects.kit import locks
 from trioraft import ConfigError, VersionError
 from trioraft.objects import (
     Call,
@@ -22,8 +23,6 @@ from trioraft.objects import (
     check_call,
 )
 from trioraft.testing import raft_cluster
-
-from .test_lock import locks
 
 
 @pytest.mark.parametrize("make", [Lock, Election, partial(Semaphore, 1)])

@@ -11,9 +11,9 @@ import pytest
 import trio
 import trio.testing
 
-from tests.manager.test_feature_levels import nodes
 from tests.support.client.kit import connect
-from tests.support.objects.kit import NodeKilledError, ObjectCluster
+from tests.support.manager.levels import nodes
+from tests.support.objects.kit import NodeKilledError, ObjectCluster, locks
 from tests.support.replicated.kit import OneLog, through_bytes
 from trioraft import ConfigError, Replicated, command
 from trioraft.manager._clock import NodeClock
@@ -28,8 +28,6 @@ from trioraft.objects import (
 )
 from trioraft.objects._acquiring import _Request
 from trioraft.testing import raft_cluster
-
-from .test_lock import locks
 
 TTL = 4.0
 

@@ -6,8 +6,8 @@ import asyncio
 from typing import Any
 
 import pytest
-import trio
 
+from tests.support.objects.kit import changes_of
 from tests.support.replicated.kit import OneLog
 from trioraft import (
     ConfigError,
@@ -17,16 +17,7 @@ from trioraft import (
     NotAllowedError,
     open_manager,
 )
-from trioraft.objects import Change, ChangesLostError, Map, ShardedMap, _history, _map as map_module
-
-
-async def changes_of(watched: Map[Any], **options: Any) -> list[Change[Any]]:
-    """Return the changes that a watcher receives before it would block."""
-    seen: list[Change[Any]] = []
-    with pytest.raises(trio.EndOfChannel):
-        async for change in watched.watch(**options):
-            seen.append(change)  # noqa: PERF401  # the iterator ends with an error
-    return seen
+from trioraft.objects import ChangesLostError, Map, ShardedMap, _history, _map as map_module
 
 
 async def test_versions_count_the_changes() -> None:

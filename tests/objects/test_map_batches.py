@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.objects.test_map import changes_of
+from tests.support.objects.kit import changes_of
 from tests.support.replicated.kit import OneLog
 from trioraft import ConfigError, QuotaExceededError, VersionError, WireError
 from trioraft.objects import Map, ShardedMap, StoredValueError, _history, calls_of, view_as

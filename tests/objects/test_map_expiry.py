@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from tests.objects.test_map import changes_of
+from tests.support.objects.kit import changes_of
 from tests.support.replicated.kit import OneLog, through_bytes
 from trioraft import ConfigError, QuotaExceededError, VersionError, WireError
 from trioraft.client._group import RemoteGroup

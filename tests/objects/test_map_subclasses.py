@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import trio
 
-from tests.objects.test_map import changes_of
+from tests.support.objects.kit import changes_of
 from tests.support.replicated.kit import OneLog, through_bytes
 from trioraft import ConditionFailedError, ConfigError, QuotaExceededError, command, query, step
 from trioraft.objects import Map, MapContents, ShardedMap, calls_of

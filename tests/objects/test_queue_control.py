@@ -8,8 +8,9 @@ from decimal import Decimal
 import pytest
 import trio
 
-from tests.manager.test_feature_levels import machine, nodes
 from tests.support.client.kit import connect
+from tests.support.manager.levels import machine, nodes
+from tests.support.objects.kit import locks as running
 from trioraft import ConfigError, NotLeaderError, VersionError
 from trioraft.client._group import RemoteGroup
 from trioraft.objects import (
@@ -22,8 +23,6 @@ from trioraft.objects import (
     check_call,
 )
 from trioraft.wire import RequestKind
-
-from .test_lock import locks as running
 
 
 @pytest.mark.parametrize("old", [[], [3]])

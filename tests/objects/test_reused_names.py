@@ -5,10 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.support.client.kit import connect
+from tests.support.objects.kit import locks as running
 from trioraft import Replicated, command, query
 from trioraft.objects import Lock, Queue
-
-from .test_lock import locks as running
 
 
 @pytest.mark.parametrize("form", ["command", "query", "method", "state"])

@@ -15,7 +15,7 @@ import pytest
 import trio
 
 import trioraft.blocking
-from tests.bridge.test_node import node
+from tests.support.bridge.kit import node
 from tests.support.replicated.kit import OneLog, through_bytes
 from tests.support.replicated.typed_values import Item, Order, State, assert_same
 from trioraft import ConfigError, PlacementConfig, WireError, query

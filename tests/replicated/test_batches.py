@@ -2,7 +2,6 @@
 
 import itertools
 from collections import Counter
-from contextlib import asynccontextmanager
 from functools import partial
 
 import pytest
@@ -10,19 +9,26 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.support.replicated.batches import (
+    Board,
+    Plain,
+    caller_of,
+    everywhere,
+    gather,
+    group_of,
+    read_one_by_one,
+    running,
+    tails_of,
+)
 from trioraft import (
     CommandFailedError,
     GroupConfig,
-    NotYet,
     QueryFailedError,
     VersionError,
     WireError,
-    command,
     objects,
-    query,
     step,
 )
-from trioraft.client._tail import RemoteTail
 from trioraft.group import _entries
 from trioraft.objects import Map, Queue
 from trioraft.replicated import Call, _journal, _replicated, calls_of, open_answer
@@ -40,94 +46,8 @@ from trioraft.testing import raft_cluster
 from trioraft.wire import Boundary
 
 
-class Plain(trioraft.Replicated):
-    notes: dict[int, int]
-
-    def __init__(self):
-        self.notes = {}
-
-    @command
-    def pin(self, key: int, padding: bytes = b"") -> int:
-        self.notes[key] = self.context.index
-        if key < 0:
-            raise ValueError(key)
-        self.context.notify(str(key))
-        return self.context.index
-
-    @command
-    def blob(self, size: int) -> bytes:
-        self.notes[len(self.notes)] = self.context.index
-        return bytes(size)
-
-    @command
-    def rows(self, count: int) -> list[int]:
-        return [self.context.index] * count
-
-    @query
-    def get(self, key: int) -> int:
-        return self.notes[key]
-
-    @query
-    def find(self, key: int) -> int:
-        if key not in self.notes:
-            raise NotYet(str(key))
-        return self.notes[key]
-
-    @query
-    def keys(self) -> list[int]:
-        return [*self.notes]
-
-    @query
-    def zeros(self, size: int) -> bytes:
-        return bytes(size)
-
-
-class Board(Plain, strict=True):
-    pass
-
-
-@asynccontextmanager
-async def running(kind=Board, **options):
-    async with raft_cluster(kind, **options) as cluster:
-        with trio.fail_after(600):
-            await cluster.settle()
-            yield cluster
-
-
-async def gather(function, values):
-    """Call a function for all values at once, and return the results or exceptions."""
-    results = {}
-
-    async def run(number, value):
-        try:
-            results[number] = await function(value)
-        except trioraft.RaftError as error:
-            results[number] = error
-
-    async with trio.open_nursery() as nursery:
-        for number, value in enumerate(values):
-            nursery.start_soon(run, number, value)
-    return [result for _, result in sorted(results.items())]
-
-
 def largest_batch(cluster):
     return max(Counter(entry.index for entry in cluster.history.applied.values()).values())
-
-
-def caller_of(cluster, where):
-    leader = cluster.leader
-    return {
-        "client": cluster.object,
-        "leader": cluster.on(leader),
-        "follower": cluster.on(leader % 3 + 1),
-    }[where]
-
-
-def group_of(cluster):
-    return calls_of(cluster.on(cluster.leader)).group._group
-
-
-everywhere = pytest.mark.parametrize("where", ["client", "leader", "follower"])
 
 
 async def test_calls_of_one_batch_have_their_own_numbers():
@@ -369,32 +289,11 @@ async def test_waiting_queries_and_tail_see_each_call():
         assert largest_batch(cluster) > 25
 
 
-async def read_one_by_one(tail_after, last):
-    """Read up to `last`, with a new stream for each item, as a reader that keeps crashing would."""
-    seen, items = 0, []
-    while seen < last:
-        items.append(item := await anext(tail_after(seen)))
-        if isinstance(item, trioraft.Reset):
-            seen = item.snapshot.index
-        else:
-            seen += 1
-            assert item.index == seen
-    return items
-
-
 def pins_in(items):
     calls = [item for item in items if getattr(item, "has_command", False)]
     return {
         each.command.arguments["key"]: each.index for each in calls if each.command.name == "pin"
     }
-
-
-def tails_of(cluster):
-    groups = [calls_of(cluster.on(node)).group._group for node in (1, 2, 3)]
-    return [
-        partial(RemoteTail, calls_of(cluster.object).group),
-        *(lambda seen, group=group: group.tail(seen + 1) for group in groups),
-    ]
 
 
 async def test_a_tail_resumes_after_any_call_on_any_replica():

@@ -12,12 +12,11 @@ import pydantic
 import pytest
 
 from tests.support.exchange.kit import Group
+from tests.support.replicated.arguments import BUYER, RUNS, Compiled, Hashed, taker
 from tests.support.replicated.kit import OneLog
 from trioraft import CommandFailedError, Replicated, WireError, command, query
 from trioraft.replicated import begin_journal, call_by_name, calls_of
 from trioraft.replicated.exchange import resolve
-
-from .test_finished import RUNS, Compiled, Hashed
 
 ID = UUID(int=1)
 
@@ -44,27 +43,6 @@ class Point(NamedTuple):
 
 class Row(TypedDict):
     due: date
-
-
-BUYER = Hashed(secret="a")
-
-
-def taker(annotation, *default, strict=True):
-    """Return an object that shows the argument of a command or a query, and its group."""
-
-    def take(self, value: annotation):
-        return repr(value)
-
-    def ask(self, value: annotation):
-        return repr(value)
-
-    take.__defaults__ = ask.__defaults__ = default
-    methods = {"take": command(take), "ask": query(ask)}
-    kind = type("Taker", (Replicated,), methods, strict=strict)
-    machine = kind()
-    if strict:
-        begin_journal(machine)
-    return machine, OneLog(machine)
 
 
 @pytest.mark.parametrize(

@@ -14,14 +14,12 @@ from msgspec import Meta
 from pydantic import AfterValidator, Field, PositiveInt, SecretStr
 from typing_extensions import TypeAliasType
 
+from tests.support.replicated.arguments import BUYER, RUNS, Hashed, taker
 from trioraft import Replicated, WireError, command
 from trioraft.replicated import Call, CallCodec, call_by_name, convert_call, is_exact
 from trioraft.replicated.exchange import resolve
 from trioraft.replicated.exchange._deferred import defer
 from trioraft.testing import LocalObject, check
-
-from .test_conforming import BUYER, taker
-from .test_finished import RUNS, Hashed
 
 T = TypeVar("T")
 Few = TypeAliasType("Few", Annotated[list[T], Field(max_length=2)], type_params=(T,))

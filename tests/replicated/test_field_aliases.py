@@ -4,10 +4,9 @@ import pytest
 from pydantic import AliasChoices, AliasPath, BaseModel, Field
 from pydantic.alias_generators import to_camel
 
+from tests.support.replicated.arguments import taker
 from trioraft import WireError
 from trioraft.replicated import call_by_name
-
-from .test_conforming import taker
 
 
 class User(BaseModel):

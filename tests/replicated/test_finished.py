@@ -12,6 +12,7 @@ import pydantic
 import pytest
 
 from tests.support.exchange.kit import Group, settle
+from tests.support.replicated.arguments import RUNS, Compiled, Hashed, salted
 from tests.support.replicated.kit import OneLog, replay, through_bytes
 from trioraft import BusyError, CommandFailedError, Replicated, VersionError, WireError, command
 from trioraft.replicated import Call, CallCodec, calls_of, check_call, open_answer
@@ -19,28 +20,10 @@ from trioraft.replicated.exchange import defer, size_of
 from trioraft.replicated.values import ARGUMENT, FINISHED
 from trioraft.wire import decode_value
 
-RUNS = []
-"""Each validator below appends to this."""
-
-
-def salted(text):
-    RUNS.append(text)
-    return f"#{text}"
-
 
 class Size(enum.Enum):
     SMALL = 1
     LARGE = 2
-
-
-class Hashed(pydantic.BaseModel):
-    secret: str
-    _length: int = 0
-
-    _hash = pydantic.field_validator("secret")(salted)
-
-    def model_post_init(self, _context):
-        self._length, self._undeclared = len(self.secret), 7
 
 
 class HashedRoot(pydantic.RootModel[list[Hashed]]):
@@ -92,14 +75,6 @@ class Salting:
 @dataclasses.dataclass
 class Described:
     secret: str = Salting()
-
-
-@dataclasses.dataclass
-class Compiled:
-    text: str
-
-    def __post_init__(self):
-        self.pattern = re.compile(self.text)
 
 
 def keeper(annotation):

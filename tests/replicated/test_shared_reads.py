@@ -8,47 +8,13 @@ import trio.testing
 
 import trioraft
 from tests.support.manager.cluster import eventually
-from trioraft import BusyError, GroupConfig, QueryFailedError, command, query
+from tests.support.replicated.batches import caller_of, gather, running
+from tests.support.replicated.queries import LEASES, Plain, Pot
+from trioraft import BusyError, QueryFailedError, query
 from trioraft.client._group import RemoteGroup
 from trioraft.replicated import _batches, calls_of
 
-from .test_batches import caller_of, gather, running
-
-LEASES = GroupConfig(lease_reads=True)
-
 fresh_levels = pytest.mark.parametrize("level", ["linearizable", "lease", "follower"])
-
-
-class Plain(trioraft.Replicated):
-    total: int
-
-    def __init__(self):
-        self.total = 600
-
-    @command
-    def add(self) -> int:
-        self.total += 1
-        return self.total
-
-    @query
-    def linearizable(self, among: int) -> int:
-        return self.total // among
-
-    @query(level="lease")
-    def lease(self, among: int) -> int:
-        return self.total // among
-
-    @query(level="follower")
-    def follower(self, among: int) -> int:
-        return self.total // among
-
-    @query(level="stale")
-    def stale(self, among: int) -> int:
-        return self.total // among
-
-
-class Pot(Plain, strict=True):
-    pass
 
 
 class Slow(Pot):

@@ -7,6 +7,15 @@ import pytest
 import trio
 
 from tests.support.replicated.batch_counts import counting_batches
+from tests.support.replicated.batches import (
+    caller_of,
+    everywhere,
+    gather,
+    group_of,
+    read_one_by_one,
+    running,
+    tails_of,
+)
 from trioraft import (
     BusyError,
     GroupConfig,
@@ -19,16 +28,6 @@ from trioraft import (
 from trioraft.objects import Lock, Map, Queue
 from trioraft.sessions import Waiter, encode_batch, split_batch, with_owner
 from trioraft.sessions._session_table import encode_call
-
-from .test_batches import (
-    caller_of,
-    everywhere,
-    gather,
-    group_of,
-    read_one_by_one,
-    running,
-    tails_of,
-)
 
 
 @pytest.fixture

@@ -4,8 +4,8 @@ from decimal import Decimal
 
 import pytest
 
-from tests.manager.test_feature_levels import machine, nodes
 from tests.support.client.kit import connect
+from tests.support.manager.levels import machine, nodes
 from trioraft import Replicated, VersionError, command
 
 

@@ -22,7 +22,7 @@ from hypothesis import HealthCheck, Phase, example, given, settings, strategies 
 import trioraft
 from tests.support.cli.kit import run
 from tests.support.replicated.typed_values import annotated_values, assert_same
-from tests.testing.test_typed_values import Coupon, Delivery, Order, State, an_order
+from tests.support.testing.shop import Coupon, Delivery, Order, State, an_order
 from trioraft import GroupConfig, Replicated, command, query
 from trioraft.cli._backup import back_up
 from trioraft.client import connect_node

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..test_layering import imports
+from tests.support.sources import imports
 
 
 def test_values_import_nothing_else_from_replicated() -> None:

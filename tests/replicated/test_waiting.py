@@ -1,6 +1,5 @@
 """Queries that wait for a command."""
 
-from collections import Counter
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -10,6 +9,7 @@ import trio
 import trioraft
 from tests.support.client.kit import Balancer, connect
 from tests.support.manager.cluster import Cluster, address_of, eventually, running_cluster
+from tests.support.replicated.queries import RUNS, Board
 from trioraft import (
     BusyError,
     CommandFailedError,
@@ -34,40 +34,6 @@ from trioraft.objects import ReplicatedDatabase
 from trioraft.replicated._by_name import call_by_name
 from trioraft.testing import LocalObject, PropertyViolation, raft_cluster, simulate
 from trioraft.transport import Caller, _memory
-
-RUNS = Counter()
-
-
-class Board(trioraft.Replicated):
-    def __init__(self):
-        self.notes = {}
-
-    @command
-    def pin(self, name: str, silently: bool = False) -> None:
-        self.notes[name] = self.context.index
-        if not silently:
-            self.context.notify(name)
-
-    @query
-    def find(self, name: str) -> int:
-        RUNS[name] += 1
-        if name not in self.notes:
-            raise NotYet(name)
-        return self.notes[name]
-
-    @query(level="stale")
-    def find_here(self, name: str) -> int:
-        if name not in self.notes:
-            raise NotYet(name)
-        return self.notes[name]
-
-    @command
-    def take(self) -> None:
-        raise NotYet("a")
-
-    @query
-    def idle(self) -> None:
-        raise NotYet
 
 
 class SlowBoard(Board):

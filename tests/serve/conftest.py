@@ -2,8 +2,11 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import ExitStack
 
 import pytest
+
+from tests.support.serve.processes import Node
 
 
 @pytest.fixture(autouse=True)
@@ -20,3 +23,9 @@ def isolated(tmp_path, monkeypatch):
     for name in {*sys.modules} - before:
         if str(getattr(sys.modules[name], "__file__", "")).startswith(str(tmp_path)):
             del sys.modules[name]
+
+
+@pytest.fixture
+def start():
+    with ExitStack() as stack:
+        yield lambda *arguments, prefix=(), **variables: Node(stack, arguments, variables, prefix)

@@ -8,9 +8,9 @@ import pytest
 
 import trioraft
 from examples.launcher.ports import free_ports
-from tests.serve.test_process import start, status_of  # noqa: F401  # `start` is a fixture
 from tests.support import progress
 from tests.support.serve.kit import write
+from tests.support.serve.processes import status_of  # `start` is a fixture
 from trioraft.storage._replay_file import decode_records
 
 pytestmark = pytest.mark.processes
@@ -37,7 +37,7 @@ def recorded():
     return record.through
 
 
-def test_a_deploy_does_not_undo_a_payment(start):  # noqa: F811  # see the import
+def test_a_deploy_does_not_undo_a_payment(start):
     write(BANK, "bank.py")
     [port] = free_ports(1)
     write(f"""

@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from examples.launcher.ports import free_ports
-from tests.manager.test_new_nodes import live_peers, until
 from tests.support.cli.kit import run
+from tests.support.manager.faults import live_peers, until
 from tests.support.serve.kit import rejection
 from trioraft import ConfigError, load_config, open_node
 

@@ -10,8 +10,8 @@ import trio
 
 import trioraft
 from tests.support.cli.kit import run
+from tests.support.pages import PAGES, blocks
 from tests.support.serve.kit import ALONE, MINIMAL, SHOP, load, write
-from tests.test_pages import PAGES, blocks
 from trioraft.serve._keys import TOP_KEYS
 from trioraft.serve._tables import TABLES
 

@@ -8,78 +8,23 @@ import os
 import select
 import signal
 import socket
-import subprocess
 import sys
-import tempfile
-import urllib.error
-import urllib.request
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 import trioraft
 from examples.launcher.ports import free_ports
-from tests.support import progress
+from tests.support import ROOT, progress
 from tests.support.certificates import Mint
 from tests.support.serve.kit import ALONE, SHOP, write
+from tests.support.serve.processes import status_of
 from trioraft.serve._logs import JsonFormatter
 from trioraft.serve._systemd import notify, watchdog_interval
 
 pytestmark = pytest.mark.processes
 
-ROOT = Path(__file__).parents[2]
 TOKEN = "0123456789abcdef"
-
-
-class Node:
-    def __init__(self, stack, arguments, variables, prefix):
-        # Not in `tmp_path`, which may be too long for a socket.
-        path = stack.enter_context(tempfile.TemporaryDirectory()) + "/notify"
-        self.systemd = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
-        self.systemd.bind(path)
-        self.process = stack.enter_context(
-            subprocess.Popen(
-                [*prefix, sys.executable, "-P", "-m", "trioraft", "serve", "--json", *arguments],
-                env={**os.environ, "PYTHONPATH": str(ROOT), "NOTIFY_SOCKET": path, **variables},
-                stdin=subprocess.PIPE,
-                stderr=subprocess.PIPE,
-            )
-        )
-        stack.callback(self.process.kill)
-
-    def notified(self):
-        return progress.receive(self.systemd).decode()
-
-    def logged(self, text):
-        """Read the log up to a record with this text. Every line must be JSON."""
-        with progress.kill_if_stalled(self.process):
-            for line in self.process.stderr:
-                if text in (record := json.loads(line))["message"]:
-                    return record
-        pytest.fail(f"the node exited without logging {text!r}")
-
-    def stop(self):
-        self.process.terminate()
-        self.logged("has stopped")
-        assert progress.wait(self.process) == 0
-
-
-@pytest.fixture
-def start():
-    with ExitStack() as stack:
-        yield lambda *arguments, prefix=(), **variables: Node(stack, arguments, variables, prefix)
-
-
-def status_of(url, token=None):
-    request = urllib.request.Request(url, headers={"Authorization": f"Bearer {token}"})
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    try:
-        with opener.open(request, timeout=progress.IDLE_SECONDS) as response:
-            return response.status
-    except urllib.error.HTTPError as error:
-        with error:
-            return error.status
 
 
 @pytest.mark.smoke

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Awaitable, Callable
 from typing import Any
 
-import attrs
 import pytest
 import trio
 import trio.testing
 
+from tests.support.sessions import ID, FakeGroup
 from trioraft import (
     BusyError,
     GroupStoppedError,
@@ -20,75 +19,15 @@ from trioraft import (
     SessionExpiredError,
     WireError,
 )
-from trioraft.sessions._session import CLAIMS, WINDOW_MAX, Session
-from trioraft.sessions._session_table import _CALL, ANSWER_BYTES_MAX, encode_close, encode_open
+from trioraft.sessions._session import CLAIMS, WINDOW_MAX
+from trioraft.sessions._session_table import ANSWER_BYTES_MAX
 
-ID = 5
 TURNED_AWAY = (
     NotLeaderError(2),
     BusyError("full"),
     ProposalDroppedError("replaced"),
     OutcomeUnknownError("lost"),
 )
-
-
-@attrs.define(eq=False)
-class FakeGroup:
-    """A fake group and `Retries`. It records calls as (sequence, acknowledged, command), and
-    returns the scripted `answers`, or else the sequence number or session id.
-    """
-
-    answers: list[Any] = attrs.Factory(list)
-    asked: list[tuple[int, int, bytes]] = attrs.Factory(list)
-    opened: list[int] = attrs.Factory(list)
-    closed: list[bytes] = attrs.Factory(list)
-    holds: dict[int, trio.Event] = attrs.Factory(dict)
-    """Events that delay responses, by sequence number. 0 is the request that opens the session."""
-
-    def session(self, next_sequence: int = 1, session_id: int = ID) -> Session:
-        return Session(
-            session_id, next_sequence, encode=self._encode, retries=self, opening=encode_open(9)
-        )  # type: ignore[arg-type]  # duck-typed fake
-
-    async def retry(self, attempt: Callable[[], Awaitable[Any]]) -> Any:
-        while True:
-            try:
-                return await attempt()
-            except (NotLeaderError, BusyError, ProposalDroppedError, OutcomeUnknownError):
-                pass
-
-    def _encode(self, command: Any) -> bytes:
-        if not isinstance(command, str):
-            raise WireError("no text")
-        return command.encode()
-
-    async def ask(self, payload: bytes) -> Any:
-        sequence = 0
-        if payload == encode_close(ID):
-            self.closed.append(payload)
-        elif payload == encode_open(9):
-            self.opened.append(ID + len(self.opened))
-        else:
-            _, session_id, sequence, acknowledged = _CALL.unpack_from(payload)
-            assert session_id == ID
-            self.asked.append((sequence, acknowledged, payload[_CALL.size :]))
-        await trio.lowlevel.checkpoint()
-        if sequence in self.holds:
-            await self.holds[sequence].wait()
-        answer = (
-            self.answers.pop(0)
-            if self.answers
-            else sequence or self.opened[-1]
-            if self.opened
-            else sequence
-        )
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
-
-    @property
-    def acknowledged(self) -> list[tuple[int, int]]:
-        return [(sequence, acknowledged) for sequence, acknowledged, _ in self.asked]
 
 
 async def test_retries_reuse_the_sequence_number() -> None:

@@ -9,8 +9,9 @@ import pytest
 import trio
 import trio.testing
 
-from tests.manager.test_reads import leader_and_other
 from tests.support.manager.cluster import Journal, running_cluster
+from tests.support.manager.groups import leader_and_other
+from tests.support.sessions import FakeGroup, Log, RefusedError
 from trioraft import ApplyContext, ConfigError, ResultError
 from trioraft.sessions._session_table import (
     SessionTable,
@@ -19,9 +20,6 @@ from trioraft.sessions._session_table import (
     rebuild_error,
 )
 from trioraft.wire import decode_value, encode_value
-
-from .test_session import FakeGroup
-from .test_session_table import Log, RefusedError
 
 
 class Broad(Journal):

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
+from tests.support.sessions import Log, RefusedError
 from trioraft import ResultError, SessionExpiredError, SnapshotError, WireError
 from trioraft.group.snapshots._restoring import PrefixedView
 from trioraft.sessions import _session_table
 from trioraft.sessions._session_table import (
     ANSWERS_MAX,
-    Result,
     SessionTable,
     check_entry,
     command_of,
@@ -20,39 +20,6 @@ from trioraft.sessions._session_table import (
     encode_close,
     encode_open,
 )
-
-
-class RefusedError(Exception):
-    """An error that the state machine declares."""
-
-
-class Log:
-    """Applies session entries to a table, in order."""
-
-    def __init__(self, table: SessionTable | None = None) -> None:
-        self.table = SessionTable((RefusedError,)) if table is None else table
-        self.index = 0
-        self.applied: list[bytes] = []
-        self.result: Result = None, None
-
-    def apply(self, payload: bytes) -> Result:
-        check_entry(payload)
-        self.index += 1
-        return self.table.apply(self.index, payload, self.run)
-
-    def run(self, command: bytes) -> Result:
-        self.applied.append(command)
-        return self.result
-
-    @property
-    def answers(self) -> dict[int, Any]:
-        """The cached results, by session and sequence number."""
-        return {session_id: session.answers for session_id, session in self.table._sessions.items()}
-
-    def open(self, sessions_max: int = 8) -> int:
-        session_id, error = self.apply(encode_open(sessions_max))
-        assert error is None
-        return int(session_id)
 
 
 def test_a_command_that_comes_twice_is_applied_once() -> None:

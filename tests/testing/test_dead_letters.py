@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import trio
 
+from tests.support.testing.bugs import in_this_process  # noqa: F401  # a fixture
 from trioraft import Replicated, command
 from trioraft.objects import Queue
 from trioraft.replicated import calls_of
@@ -20,8 +21,6 @@ from trioraft.testing import (
     raft_cluster,
     simulate,
 )
-
-from .test_several_groups import in_this_process  # noqa: F401  # a fixture
 
 
 class Desk(Replicated):

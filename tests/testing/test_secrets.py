@@ -10,11 +10,10 @@ import pydantic
 import pytest
 from pydantic import SecretBytes, SecretStr
 
+from tests.support.testing.bugs import messages_run_twice, participants_always_abort
 from trioraft import Replicated, command, step
 from trioraft.objects import Map, Queue
 from trioraft.testing import PropertyViolation, check, raft_cluster
-
-from .test_several_groups import messages_run_twice, participants_always_abort
 
 SECRET = "hunter2"
 MASKED = "'user': 'ada', 'password': '**********'"

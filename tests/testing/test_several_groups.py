@@ -11,22 +11,18 @@ import trio
 
 import trioraft
 from tests.support.testing import programs
+from tests.support.testing.bugs import (
+    in_this_process,  # noqa: F401  # a fixture
+    messages_run_twice,
+    participants_always_abort,
+)
 from tests.support.testing.programs import Account, Shop, Stock
 from trioraft import ConfigError, TransactionAbortedError, step
 from trioraft.objects import Queue
 from trioraft.replicated import Replicated
 from trioraft.replicated.exchange import Exchange, _entries, _exchange
 from trioraft.replicated.exchange._timers import Timers
-from trioraft.replicated.exchange._transactions import Transactions
-from trioraft.testing import (
-    PropertyViolation,
-    RaftCluster,
-    _determinism,
-    _replica,
-    check,
-    raft_cluster,
-    simulate,
-)
+from trioraft.testing import PropertyViolation, RaftCluster, check, raft_cluster, simulate
 
 SHOP = {"shop": Shop, "stock": Stock}
 BANK = {1: Account, 2: Account}
@@ -142,24 +138,8 @@ def queries_pass_locks(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(_entries, "_may_accept", delay_decisions)
 
 
-def participants_always_abort(patch: pytest.MonkeyPatch) -> None:
-    decide = Transactions.decide
-    patch.setattr(Transactions, "decide", lambda *given: decide(*given[:4], False))
-
-
 def commands_pass_locks(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Exchange, "refusal", lambda *_: None)
-
-
-def messages_run_twice(patch: pytest.MonkeyPatch) -> None:
-    advance = Exchange.advance
-
-    def twice(self: Exchange, at: Any) -> None:
-        if (item := self.line.get(at.index)) and item[0] == "message":
-            self.line[at.index - 1] = item
-        advance(self, at)
-
-    patch.setattr(Exchange, "advance", twice)
 
 
 def messages_are_dropped(patch: pytest.MonkeyPatch) -> None:
@@ -242,24 +222,6 @@ def test_invalid_groups_are_rejected(program: Any, options: Any, text: str) -> N
 
 
 # --- check ----------------------------------------------------------------------------------------
-
-
-@pytest.fixture
-def in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run the replicas of `check` without child processes, which are slow to start."""
-
-    def run(_directory: str, groups: Any, steps: Any, _secrets: Any) -> list[Any]:
-        kinds = [each for replicas in _determinism._PROCESSES.values() for each in replicas]
-        replicas = [
-            _replica.Replica(
-                groups, node_id=1, restore_every=every, has_trials=tries, reverse=False
-            )
-            for every, tries in kinds
-        ]
-        return [[*replica.run(steps)] for replica in replicas]
-
-    monkeypatch.setattr(_determinism, "_run_in", run)
-    monkeypatch.setattr("sys.addaudithook", lambda _: None)  # it could never be removed
 
 
 ORDER = [("order", {"id": 1})]

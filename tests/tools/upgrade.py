@@ -1,7 +1,7 @@
 """Upgrades clusters of the latest release to this version, node by node and under load.
 
-The first run writes to a database and a map (`tests.support.compat.rolling`). The second has pending
-timers, held locks and a prepared transaction (`tests.support.compat.busy`). The third is
+The first run writes to a database and a map (`tests.support.compat.rolling`). The second has
+pending timers, held locks and a prepared transaction (`tests.support.compat.busy`). The third is
 `examples/cluster.py`, which takes any further options. Run this from the root of the project::
 
     python -m tests.tools.upgrade --seconds 60
@@ -18,8 +18,9 @@ from pathlib import Path
 
 import trio
 
+from tests.support import ROOT
 from tests.support.compat.busy import upgrade_while_busy
-from tests.support.compat.releases import LEVELS, RELEASES, ROOT, NoHistoryError, unpack
+from tests.support.compat.releases import LEVELS, RELEASES, NoHistoryError, unpack
 from tests.support.compat.rolling import upgrade_under_load
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from tests.transport.test_conformance import ANYWHERE, CONFIG
+from tests.support.transport.configs import ANYWHERE, CONFIG
 from trioraft._errors import RaftError
 from trioraft.testing import Endpoint, TransportSuite
 from trioraft.transport import (

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.certificates import Mint
+from tests.support.transport.configs import ANYWHERE, CONFIG
 from trioraft.testing import Endpoint, TransportSuite
 from trioraft.transport import (
     Credentials,
@@ -20,20 +21,7 @@ from trioraft.transport import (
     RpcServerConfig,
     ServedNode,
     TcpTransport,
-    TcpTransportConfig,
 )
-
-# Queues are small because the suite fills them. Backoffs outlast any test, so that only the suite's
-# own actions can trigger a reconnect.
-CONFIG = TcpTransportConfig(
-    frame_bytes_max=2 << 20,
-    queue_bytes_max=1 << 20,
-    queue_messages_max=500,
-    batch_bytes_max=64 << 10,
-    backoff_min=60,
-    backoff_max=600,
-)
-ANYWHERE = RpcServerConfig(bind_addr="127.0.0.1:0", frame_bytes_max=2 << 20)
 
 
 @pytest.fixture(autouse=True)

@@ -16,8 +16,8 @@ import trio.testing
 from aioquic.quic.connection import QuicConnection
 
 from tests.support.certificates import Mint
+from tests.support.transport.configs import node, refusals
 from tests.support.transport.kit import Caller, pair, until, vote
-from tests.transport.test_tls import node, refusals
 from trioraft.transport import QuicAddress, RpcServerConfig, open_stream, parse_address, quic
 from trioraft.transport.quic import _dialler, _listener, _stream
 from trioraft.transport.quic._stream import WINDOW

@@ -19,8 +19,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import dsa
 
 from tests.support.certificates import CLIENT, SERVER, Mint
+from tests.support.transport.configs import node, refusals
 from tests.support.transport.kit import (
-    LOCAL,
     Caller,
     Node,
     SnapshotTaker,
@@ -35,7 +35,6 @@ from trioraft import ConfigError, TlsConfig, TransportError, WireError
 from trioraft.transport import (
     Credentials,
     PeerName,
-    RpcServer,
     RpcServerConfig,
     TcpTransportConfig,
     TlsError,
@@ -46,41 +45,16 @@ from trioraft.transport._config import Address
 from trioraft.transport._handshake import introduce
 from trioraft.wire import FRAME_BYTES_LIMIT, HELLO_BYTES_MAX, FrameReader
 
-OPEN = TcpTransportConfig(insecure=True)
-OPEN_SERVER = RpcServerConfig(bind_addr="127.0.0.1:0", insecure=True)
-
 
 @pytest.fixture(scope="module")
 def mint(tmp_path_factory: pytest.TempPathFactory) -> Mint:
     return Mint(tmp_path_factory.mktemp("mint"))
 
 
-def node(
-    number: int,
-    tls: TlsConfig | None,
-    *,
-    is_open: bool = False,
-    at: RpcServerConfig = LOCAL,
-    **options: Any,
-) -> Node:
-    """Return a node that uses TLS unless `tls` is None."""
-    if is_open:
-        options["config"] = OPEN
-    made = Node(identity(number), **options)
-    credentials = None if tls is None else Credentials(tls)
-    made.transport.use_tls(credentials)
-    made.server = RpcServer(OPEN_SERVER if is_open else at, made, credentials)
-    return made
-
-
 @pytest.fixture(params=["127.0.0.1:0", "quic://127.0.0.1:0"], ids=["tcp", "quic"])
 def node_on(request: pytest.FixtureRequest) -> Callable[..., Node]:
     """`node`, once over TCP and once over QUIC."""
     return partial(node, at=RpcServerConfig(bind_addr=request.param))
-
-
-def refusals(here: Node) -> dict[str, int]:
-    return dict(here.server.statistics().refusals)
 
 
 # Names.

@@ -9,8 +9,8 @@ from urllib.parse import urlencode
 import pytest
 import trio
 
-from tests.manager.placement.test_placement import Jobs, directory_of, placing, settle
 from tests.support.manager.cluster import eventually
+from tests.support.manager.placement import Jobs, directory_of, placing, settle
 from tests.support.web.kit import ask, open_node, value_of
 from trioraft import Role, RoleChanged
 from trioraft._types import DIRECTORY

@@ -8,8 +8,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.manager.placement.test_placement import Jobs
 from tests.support.manager.cluster import Cluster, eventually
+from tests.support.manager.placement import Jobs
 from tests.support.web.browser import Browser, open_browser
 from trioraft.manager import group_report
 

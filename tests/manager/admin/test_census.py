@@ -2,35 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from typing import Any
 from unittest.mock import patch
 
 import attrs
 import pytest
 import trio
 
-from tests.manager.placement.test_placement import Jobs, finish, placing, settings, settle
-from tests.support.manager.cluster import Cluster, SimNode, eventually
-from trioraft import PlacedGroup, PlacementConfig
+from tests.support.manager.census import all_well, create, problems, restart
+from tests.support.manager.cluster import Cluster, eventually
+from tests.support.manager.placement import Jobs, finish, placing, settings, settle
+from trioraft import PlacementConfig
 from trioraft.manager import node_report, why_not_ready
 from trioraft.manager.admin import _census
-
-
-def problems(node: SimNode, kind: str | None = None) -> list[dict[str, Any]]:
-    return [each for each in node_report(node.up)["problems"] if kind in (None, each["kind"])]
-
-
-async def all_well(cluster: Cluster) -> None:
-    await eventually(lambda: not any(map(problems, cluster.running())), 30)
-
-
-async def create(cluster: Cluster, name: str = "jobs", replicas: int = 3) -> PlacedGroup:
-    await settle(cluster)
-    group = await cluster.nodes[1].up.create_group(name, Jobs, replicas=replicas)
-    await settle(cluster)
-    await all_well(cluster)
-    return group
 
 
 async def all_report(cluster: Cluster, cause: str, within: float = 2) -> None:
@@ -45,11 +28,6 @@ async def all_report(cluster: Cluster, cause: str, within: float = 2) -> None:
             )
             assert cause in problem["text"]
         await trio.sleep(3)
-
-
-async def restart(cluster: Cluster, nodes: Collection[int]) -> None:
-    await cluster.crash(*nodes)
-    await cluster.start(*nodes)
 
 
 async def test_unreachable_members() -> None:

@@ -11,7 +11,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from tests.manager.test_tls import opened
+from tests.support.manager.nodes import opened
 from tests.support.web.kit import ask
 from trioraft import TlsConfig
 from trioraft.manager import node_report

@@ -12,10 +12,10 @@ import pytest
 import trio
 
 import trioraft
-from tests.manager.admin.test_census import all_well, create, problems, restart
-from tests.manager.placement.test_placement import Jobs, placing, settings, settle
-from tests.manager.test_joining import damage
+from tests.support.manager.census import all_well, create, problems, restart
 from tests.support.manager.cluster import Cluster, Journal, SimNode, eventually, running_cluster
+from tests.support.manager.faults import damage
+from tests.support.manager.placement import Jobs, placing, settings, settle
 from tests.support.plugins.clocks import Gate
 from trioraft.cli._status import status_lines
 from trioraft.manager import node_report

@@ -16,12 +16,7 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.support.manager.cluster import (
-    Journal,
-    SimNode,
-    eventually,
-    running_cluster,
-)
+from tests.support.manager.cluster import Journal, SimNode, eventually, running_cluster
 from trioraft.group import Driver, Trouble, Waiter, driver_of
 from trioraft.manager import group_report, group_rows, node_report
 from trioraft.manager._hosting import Hosting

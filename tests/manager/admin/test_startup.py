@@ -10,17 +10,17 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.manager.placement.test_placement import Jobs, Notes, placing, settle
-from tests.manager.test_joining import damage
 from tests.support.manager.cluster import (
     Cluster,
     Journal,
     SimNode,
     eventually,
-    propose_until_done,
     running_cluster,
     slow,
 )
+from tests.support.manager.faults import damage
+from tests.support.manager.groups import propose
+from tests.support.manager.placement import Jobs, Notes, placing, settle
 from tests.support.plugins.clocks import Gate
 from trioraft.group import driver_of
 from trioraft.manager import node_report, why_not_ready
@@ -44,12 +44,6 @@ class CannotRestore(Journal):
 class CannotStart(Journal):
     def __init__(self) -> None:
         raise KeyError("a secret")
-
-
-async def propose(cluster: Cluster, *commands: str) -> None:
-    leader = await cluster.leader()
-    for command in commands:
-        await propose_until_done(lambda command=command: leader.group().propose(command))
 
 
 async def is_ever_ready(node: SimNode, seconds: float = STALL_TIMEOUTS + 2) -> bool:

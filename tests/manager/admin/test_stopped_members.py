@@ -7,8 +7,8 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.manager.test_code_versions import deploy, releases, shop
 from tests.support.manager.cluster import eventually, running_cluster
+from tests.support.manager.versions import deploy, releases, shop
 from trioraft.manager import group_report, node_report
 
 

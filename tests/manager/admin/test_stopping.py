@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 import trio
 
-from tests.manager.admin.test_startup import propose
-from tests.manager.placement.test_placement import Jobs, placing, settle
-from tests.manager.test_diverged_replicas import Tables, account_of, told
 from tests.support.manager.cluster import Cluster, eventually, running_cluster
+from tests.support.manager.divergence import Tables, account_of, told
+from tests.support.manager.groups import propose
+from tests.support.manager.placement import Jobs, placing, settle
 from trioraft import ConfigError, ReplicaDiffers
 from trioraft._types import DIRECTORY
 from trioraft.group import driver_of

@@ -14,8 +14,8 @@ import trio
 import trio.testing
 
 import trioraft
-from tests.manager.test_joining import damage
 from tests.support.manager.cluster import Cluster, Journal, eventually
+from tests.support.manager.faults import damage
 from trioraft import Replicated, command
 from trioraft.storage import SimulatedDisk
 

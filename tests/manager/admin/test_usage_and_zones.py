@@ -8,10 +8,10 @@ from collections.abc import Callable
 import attrs
 import trio
 
-from tests.manager.placement.test_placement import Jobs, placing, settings, settle
-from tests.replicated.test_batches import Board
 from tests.support.client.kit import connect
 from tests.support.manager.cluster import eventually
+from tests.support.manager.placement import Jobs, placing, settings, settle
+from tests.support.replicated.batches import Board
 from tests.support.web.kit import ask
 from trioraft import PlacementConfig
 from trioraft.cli._group_list import ranking_lines

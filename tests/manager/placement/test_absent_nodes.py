@@ -9,12 +9,11 @@ import trio
 
 from tests.support.client.kit import connect
 from tests.support.manager.cluster import Cluster, eventually
+from tests.support.manager.placement import Jobs, check, directory_of, placing, settle
+from tests.support.manager.planning import Zoned
 from trioraft import PlacementConfig, PlacementError, Replicated, command
 from trioraft._features import FEATURE_LEVEL
 from trioraft.objects import Map
-
-from .test_layout import Zoned
-from .test_placement import Jobs, check, directory_of, placing, settle
 
 
 class Tenant(Replicated, strict=True):

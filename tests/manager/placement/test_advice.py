@@ -7,15 +7,15 @@ import re
 
 import pytest
 
+from tests.support import ROOT
 from tests.support.core.harness import make_leader
-from tests.test_advice import ROOT, SOURCES, messages
+from tests.support.manager.placement import Jobs, placing
+from tests.support.sources import SOURCES, messages
 from trioraft import GroupExistsError
 from trioraft._types import PLACED_IDS, Member
 from trioraft.core import Configuration, Durable, GroupConfig, Raft
 from trioraft.core._election import why_no_leader
 from trioraft.core._membership import _on_distant_term, _rejoin_message
-
-from .test_placement import Jobs, placing
 
 BY_HAND = re.compile(
     r"change_membership|change-members|change (its|their|the) members", re.IGNORECASE

@@ -8,18 +8,21 @@ import trio
 
 from tests.support.client.kit import connect
 from tests.support.manager.cluster import Cluster, eventually
+from tests.support.manager.placement import (
+    Jobs,
+    check,
+    create,
+    directory_of,
+    finish,
+    placing,
+    settings,
+    settle,
+    up,
+)
 from trioraft import BusyError, ConfigError, NotLeaderError, PlacementConfig, PlacementError
 from trioraft.manager.placement._directory import DIRECTORY
 from trioraft.manager.service import NodeService
 from trioraft.transport import Caller
-
-from .test_placement import Jobs, check, directory_of, finish, placing, settings, settle, up
-
-
-async def create(cluster: Cluster, count: int, replicas: int = 3) -> None:
-    await settle(cluster)
-    for number in range(count):
-        await up(cluster).up.create_group(f"jobs {number}", Jobs, replicas=replicas)
 
 
 def assert_empty(cluster: Cluster, node_id: int) -> None:

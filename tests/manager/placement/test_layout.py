@@ -2,74 +2,19 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from itertools import combinations, groupby
-from typing import Any
 
 import pytest
 from hypothesis import given, strategies as st
 
+from tests.support.manager.planning import Zoned
 from trioraft import ConfigError, PlacementConfig
-from trioraft._machine import ApplyContext
-from trioraft.manager.placement._directory import DIRECTORY, ZONES_VERSION, Directory
+from trioraft.manager.placement._directory import DIRECTORY
 from trioraft.manager.placement._exposure import exposed_groups, layout_warnings
 from trioraft.manager.placement._moves import first_moves, start_moves
 from trioraft.manager.placement._plan import PlannedMove, Planner
 from trioraft.manager.placement._voters import choose_voters
-from trioraft.objects import Call
-from trioraft.replicated import calls_of
-
-from .test_plan import Driven
-
-
-class Zoned(Driven):
-    """A directory at the version with zones. A label is ``zone``, ``zone/host`` or ``/host``."""
-
-    def __init__(self, labels: str | Mapping[int, str], room: int = 100) -> None:
-        super().__init__()
-        calls_of(self.directory).state.version = ZONES_VERSION
-        self.labels = dict(enumerate(labels.split(), 1)) if isinstance(labels, str) else {**labels}
-        for node_id, label in self.labels.items():
-            self.register(node_id, room=room)
-            self.locate(node_id, label)
-
-    def do(self, name: str, /, **arguments: Any) -> None:
-        self.index += 1
-        method = getattr(Directory, name)
-        call = Call(method.name, method.newest, method.body.pack((), arguments))
-        self.directory.apply(call, ApplyContext(DIRECTORY, self.index, 1, 1))
-
-    def locate(self, node_id: int, label: str) -> None:
-        self.labels[node_id] = label
-        zone, _, host = label.partition("/")
-        self.do("locate", node_id=node_id, zone=zone or None, host=host or None)
-
-    def counts(self, nodes: Iterable[int]) -> tuple[list[int], list[int]]:
-        """The voters per zone and per host, computed from the labels alone."""
-        labels = [self.labels[node_id] for node_id in nodes]
-        zones, hosts = Counter(label.partition("/")[0] for label in labels), Counter(labels)
-        return sorted(zones.values(), reverse=True), sorted(hosts.values(), reverse=True)
-
-    def survives(self, nodes: Collection[int]) -> tuple[bool, bool]:
-        """Whether a majority remains without any one zone, and without any one host."""
-        zones, hosts = self.counts(nodes)
-        return 2 * zones[0] < len(nodes), 2 * hosts[0] < len(nodes)
-
-    def check_best(self, nodes: Collection[int], among: Collection[int]) -> None:
-        options = list(combinations(among, len(nodes)))
-        assert self.survives(nodes) == max(map(self.survives, options))
-        if len(nodes) % 2:  # with an even size, a safe spread over hosts may cost skew
-            assert self.counts(nodes) == min(map(self.counts, options))
-
-    def fill(self, groups: int, live: Collection[int] = (), replicas: int = 3) -> Zoned:
-        for _ in range(groups):
-            self.create(f"jobs {self.index}", live or self.labels, replicas)
-        return self
-
-    def swaps(self, live: Collection[int] = (), **options: Any) -> list[tuple[Any, Any]]:
-        return [(move.out, move.into) for move in self.plan(live or self.labels, **options)]
-
 
 LAYOUTS = st.lists(st.sampled_from(["a/1", "a/2", "a/3", "b/1", "b/2", "c/1", "d/1"]), min_size=1)
 LAYOUTS = LAYOUTS.map(lambda labels: dict(enumerate(labels[:8], 1)))

@@ -8,6 +8,8 @@ from unittest.mock import Mock
 import pytest
 import trio
 
+from tests.support.manager.cluster import Cluster
+from tests.support.manager.placement import CALM, Jobs, check, create, directory_of, placing, settle
 from trioraft import PlacementError, PlannedMove
 from trioraft.manager._replicas import LocalReplicas
 from trioraft.manager.placement import _decommission
@@ -15,9 +17,6 @@ from trioraft.manager.placement._directory import DIRECTORY
 from trioraft.manager.placement._moves import start_moves
 from trioraft.manager.placement._reconciler import Reconciler
 from trioraft.transport import Caller
-
-from .test_decommission import create
-from .test_placement import CALM, Cluster, Jobs, check, directory_of, placing, settle
 
 
 async def timeouts_per_move(cluster: Cluster) -> float:

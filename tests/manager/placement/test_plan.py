@@ -3,74 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any
 
 from hypothesis import given, strategies as st
 
-from trioraft._machine import ApplyContext
-from trioraft.manager.placement._directory import DIRECTORY, Directory
-from trioraft.manager.placement._plan import PlannedMove, Planner
-from trioraft.objects import Call
+from tests.support.manager.planning import Driven
 
 NODES = range(1, 7)
-
-
-class Driven:
-    """A group directory to which the test applies commands directly, as a replica would."""
-
-    def __init__(self) -> None:
-        self.directory, self.index = Directory(), 0
-
-    def do(self, name: str, /, **arguments: Any) -> None:
-        self.index += 1
-        method = Directory._trioraft_methods[name]
-        call = Call(name, 1, method.body.pack((), arguments))
-        self.directory.apply(call, ApplyContext(DIRECTORY, self.index, 1, 1))
-
-    def register(self, node_id: int, classes: Collection[str] = ("Jobs",), room: int = 100) -> None:
-        self.do(
-            "register",
-            node_id=node_id,
-            classes=[*classes],
-            groups_max=room,
-            newest_id=0,
-            joins=False,
-        )
-
-    def create(self, name: str, live: Collection[int], replicas: int = 3) -> None:
-        self.do("create", name=name, class_name="Jobs", replicas=replicas, live=[*live])
-        self.settle()
-
-    def settle(self) -> None:
-        """Report all pending work as done."""
-        directory = self.directory
-        marks = {group_id: change["mark"] for group_id, change in directory.changing.items()}
-        self.do("report", node_id=1, done={}, settled=marks)
-        for node_id, todo in list(directory.todo.items()):
-            self.do("report", node_id=node_id, done=dict(todo), settled={})
-
-    def plan(
-        self,
-        live: Collection[int],
-        *,
-        leaving: Collection[int] = (),
-        gone: Collection[int] = (),
-        is_balancing: bool = True,
-    ) -> list[PlannedMove]:
-        planner = Planner(self.directory, live, leaving=leaving, gone=gone)
-        return list(planner.moves(is_balancing=is_balancing))
-
-    def carry_out(self, moves: list[PlannedMove], live: Collection[int]) -> None:
-        for move in moves:
-            group_id, out, into = move.group, move.out, move.into
-            assert self.directory.makes_sense(group_id, out, into), move
-            self.do(
-                "move", group_id=group_id, out=out, into=into, is_silent=out not in {None, *live}
-            )
-            self.settle()
-
-    def members(self) -> list[list[int]]:
-        return [row["nodes"] for row in self.directory.groups.values()]
 
 
 def full(nodes: Collection[int] = (1, 2, 3), groups: int = 4) -> Driven:

@@ -8,11 +8,10 @@ import pytest
 import trio
 
 from tests.support.manager.cluster import eventually
+from tests.support.manager.placement import placing, settle
 from trioraft import PlacementConfig, QuotaExceededError, Replicated, command
 from trioraft.manager.placement._reconciler import Reconciler
 from trioraft.objects import Counter, Map, Queue, Set, library_method
-
-from .test_placement import placing, settle
 
 
 class Accounts(Replicated):

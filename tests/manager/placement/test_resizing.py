@@ -10,14 +10,13 @@ import trio
 
 from tests.support.client.kit import connect
 from tests.support.manager.cluster import Cluster, eventually
+from tests.support.manager.placement import Jobs, check, directory_of, finish, placing, settle
+from tests.support.manager.planning import Zoned
 from trioraft import PlacementError
 from trioraft.group import driver_of
 from trioraft.manager.placement._directory import DIRECTORY, Directory
 from trioraft.manager.placement._moves import first_moves, start_moves
 from trioraft.manager.placement._voters import choose_voters
-
-from .test_layout import Zoned
-from .test_placement import Jobs, check, directory_of, finish, placing, settle
 
 
 def lowered(labels: str, replicas: int) -> Zoned:

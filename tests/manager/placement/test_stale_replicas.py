@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.manager.placement.test_placement import Jobs, check, placing
 from tests.support.manager.cluster import eventually
+from tests.support.manager.placement import Jobs, check, placing
 
 
 async def test_a_replica_is_deleted_after_all_its_peers_have_left_too():

@@ -6,11 +6,10 @@ import pytest
 import trio
 
 from tests.support.client.kit import connect
+from tests.support.manager.placement import placing
 from trioraft import ConfigError, PlacementConfig, PlacementError, Replicated, query
 from trioraft.manager._replicas import LocalReplicas
 from trioraft.objects import Map, ReplicatedDatabase
-
-from .test_placement import placing
 
 
 class Tags(Replicated):

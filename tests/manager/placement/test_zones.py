@@ -10,12 +10,11 @@ import pytest
 import trio
 
 from tests.support.manager.cluster import Cluster
+from tests.support.manager.placement import Jobs, check, directory_of, finish, placing, settle, up
 from trioraft import PlacementConfig
 from trioraft.manager.placement import _leaders
 from trioraft.manager.placement._directory import DIRECTORY
 from trioraft.manager.placement._exposure import exposed_groups
-
-from .test_placement import Jobs, check, directory_of, finish, placing, settle, up
 
 ZONES = dict(enumerate("aabbcc", 1))
 

@@ -13,8 +13,8 @@ import pytest
 import trio
 
 import trioraft
-from tests.manager.placement.test_placement import Jobs, placing, settle
 from tests.support.certificates import Mint
+from tests.support.manager.placement import Jobs, placing, settle
 from trioraft import GroupExistsError, GroupNotFoundError, NotAllowedError, Rights, connect
 from trioraft._discovery import FILES
 from trioraft.client import connect_node

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,6 +11,7 @@ import trio
 import trio.testing
 
 from tests.support.manager.cluster import Cluster, propose_until_done, running_cluster
+from tests.support.manager.groups import Nothing
 from trioraft import (
     ChangeRefusedError,
     ConfigError,
@@ -130,14 +130,6 @@ async def test_bad_requests_raise_descriptive_errors(connect: Connect) -> None:
                 async with connection.stream("status") as parts:
                     await parts.__anext__()
             assert (await connection.call("group", 1))["group"] == 1
-
-
-class Nothing:
-    """Stub `NodeParts` for tests that end before any method runs."""
-
-    node_id, nursery = 1, None
-    fence = SimpleNamespace(check=lambda: None)
-    duplicates = SimpleNamespace(check_own=lambda: None)
 
 
 async def ask(clients: dict[str, Rights], name: str | None, method: str, *arguments: Any) -> Any:

@@ -138,3 +138,31 @@ async def two_nodes(*kinds, group_config=None, **options):
             await trio.sleep(1)
             yield world
             nursery.cancel_scope.cancel()
+
+
+class Wallet(trioraft.Replicated):
+    def __init__(self):
+        self.euros = 10
+
+    @trioraft.migration(version=2)
+    def _to_cents(self):
+        self.cents = self.euros * 100
+        del self.euros
+
+    @trioraft.command(version=2)
+    def add(self, amount):
+        self.cents += amount * 100
+        return self.cents
+
+    @add.version(1)
+    def _add_1(self, amount):
+        self.euros += amount
+        return self.euros
+
+
+def deposit(account):
+    return step(account.add, 5)
+
+
+def put(store):
+    return step(store.put, "step", 1)

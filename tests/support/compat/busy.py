@@ -9,10 +9,8 @@ import tempfile
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-from tests.compat.test_exchange import result
-from tests.compat.test_unfinished_work import check_payments, check_progress
-from tests.compat.test_waiting import poll
-from tests.support.compat.releases import ROOT
+from tests.support import ROOT
+from tests.support.compat.checks import check_payments, check_progress, poll, result
 from tests.support.compat.rolling import NODES, Node
 from trioraft._features import FEATURE_LEVEL
 

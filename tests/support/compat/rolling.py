@@ -15,7 +15,8 @@ import trio
 
 import trioraft
 from tests.compat.programs.orders import DATABASE, MAP, Orders
-from tests.support.compat.releases import ROOT, command, environment
+from tests.support import ROOT
+from tests.support.compat.releases import command, environment
 from tests.support.progress import fail_if_stalled
 from trioraft._features import FEATURE_LEVEL
 from trioraft.objects import Map

@@ -19,8 +19,7 @@ import shlex
 import signal
 import subprocess
 
-from tests.support import progress
-from tests.support.dev_cluster import ROOT
+from tests.support import ROOT, progress
 
 BLOCK = re.compile(
     r"(.*?)^```(\w*)\n(.*?)^```\n(?:\n```text\n(.*?)^```\n)?", re.DOTALL | re.MULTILINE

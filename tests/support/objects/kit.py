@@ -27,11 +27,13 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import attrs
+import pytest
 import trio
+import trio.testing
 
 from tests.support.manager.cluster import Cluster, SimNode
 from trioraft import GroupConfig, GroupStoppedError, OutcomeUnknownError, Replicated
-from trioraft.objects import Query
+from trioraft.objects import Change, Lock, Map, Query
 from trioraft.testing import UNKNOWN, TimedCall
 from trioraft.testing.cluster._world import RunQueue
 
@@ -240,3 +242,23 @@ async def running_objects(
         await cluster.start()
         yield cluster
         nursery.cancel_scope.cancel()
+
+
+@asynccontextmanager
+async def locks(make: Callable[[], Replicated] = Lock) -> AsyncIterator[tuple[ObjectCluster, Any]]:
+    """Yield a fault-free cluster and the object on node 1, which is a follower."""
+    with trio.fail_after(600):
+        async with running_objects(make, seed=1) as cluster:
+            leader = await cluster.leader()
+            if leader.node_id == 1:
+                await leader.group().transfer_leadership(2)
+            yield cluster, cluster.object(1)
+
+
+async def changes_of(watched: Map[Any], **options: Any) -> list[Change[Any]]:
+    """Return the changes that a watcher receives before it would block."""
+    seen: list[Change[Any]] = []
+    with pytest.raises(trio.EndOfChannel):
+        async for change in watched.watch(**options):
+            seen.append(change)  # noqa: PERF401  # the iterator ends with an error
+    return seen

@@ -24,12 +24,7 @@ from trioraft.storage import GroupRecord, NodeRecord, PeerRecord
 from trioraft.storage._log_file import BadBytesError, LogEnd
 from trioraft.storage._metadata_index import BatchBody, MetadataIndex
 from trioraft.storage._node_directory import NodeFile, parse_node_file, render_node_file
-from trioraft.storage._segment import (
-    encode_compacted,
-    encode_group,
-    encode_tombstone,
-    encode_write,
-)
+from trioraft.storage._segment import encode_compacted, encode_group, encode_tombstone, encode_write
 from trioraft.wire import (
     FRAME_HEADER_SIZE,
     Envelope,
