@@ -36,6 +36,9 @@ PROJECT = GROUPS["project"]
 # Each gets consecutive tests, so that it rarely repeats the module fixtures of another.
 WORKERS = ("-n", "3", "--dist=worksteal")
 
+# The order of a set of strings depends on this, and Python reads it only when it starts.
+FIXED_HASHES = {"PYTHONHASHSEED": "1"}
+
 # This many slow tests take up to about a minute on two cores.
 SLOW_SAMPLE = 8
 
@@ -64,18 +67,20 @@ def install(session: nox.Session, *groups: str, project: bool = True) -> None:
 
 @nox.session
 def tests(session: nox.Session) -> None:
-    """Run the fast tests, and one test of real processes per main feature."""
+    """Run the main tests of each feature in virtual time, and the README's example."""
     install(session, "test")
-    selection = session.posargs or ("-m", "not long and not slow")
-    session.run("python", "-m", "pytest", *WORKERS, "--durations=5", *selection)
+    # These tests never wait, so more workers than CPUs would only repeat the collection.
+    workers = ("-n", "auto", "--maxprocesses=4", "--dist=worksteal")
+    selection = session.posargs or ("-m", "short")
+    session.run("python", "-m", "pytest", *workers, "--durations=5", *selection, env=FIXED_HASHES)
 
 
 @nox.session
 def long(session: nox.Session) -> None:
     """Run the tests that `tests` leaves out, with a fixed sample of the slow ones."""
     install(session, "test-full")
-    selection = ("-m", "long or slow", f"--sample={SLOW_SAMPLE}", *session.posargs)
-    session.run("python", "-m", "pytest", *WORKERS, "--durations=15", *selection)
+    selection = ("-m", "not short", f"--sample={SLOW_SAMPLE}", *session.posargs)
+    session.run("python", "-m", "pytest", *WORKERS, "--durations=15", *selection, env=FIXED_HASHES)
 
 
 # Tests that together exercise every dependency, including those of the extras.

@@ -8,6 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
+pytest.register_assert_rewrite("tests.support")
+
 pytest_plugins = [
     "tests.support.plugins.clocks",
     "tests.support.plugins.crashes",
@@ -28,9 +30,10 @@ def pytest_collection_finish() -> None:
 
 @pytest.fixture(autouse=True, scope="session")
 def _no_cluster_from_outside(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Hide the developer's own clusters from the tests and their child processes."""
+    """Hide the developer's own clusters, and the hash seed, from tests and their processes."""
     with pytest.MonkeyPatch.context() as patch:
         for name in ("TRIORAFT_NODE", "TRIORAFT_CLUSTER", "TRIORAFT_CERTIFICATES"):
             patch.delenv(name, raising=False)
+        patch.delenv("PYTHONHASHSEED", raising=False)  # real nodes must agree without it
         patch.setenv("TRIORAFT_DEV_FILE", str(tmp_path_factory.mktemp("discovery") / "dev.json"))
         yield

@@ -24,7 +24,6 @@ def terminal(tmp_path):
 @pytest.mark.parametrize(
     "page", ["README.md", pytest.param("docs/quickstart.md", marks=pytest.mark.slow)]
 )
-@pytest.mark.smoke
 def test_the_commands_and_programs_run_as_printed(page, terminal):
     reader = Reader(terminal)
     reader.follow(page)

@@ -78,7 +78,6 @@ def loaded_by(terminal: Terminal, program: str, *arguments: str) -> set[str]:
 
 
 @processes
-@pytest.mark.smoke
 def test_a_bare_import_loads_no_layer(terminal: Terminal) -> None:
     loaded = loaded_by(terminal, "import sys, trioraft; dir(trioraft); print(*sys.modules)")
     assert "trioraft._errors" in loaded

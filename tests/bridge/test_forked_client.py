@@ -37,7 +37,6 @@ def in_child(work: Callable[[], object]) -> None:
     assert os.waitpid(fork(work), 0)[1] == 0
 
 
-@pytest.mark.smoke
 def test_each_process_has_its_own_session(cluster: Any) -> None:
     add = cluster.open(5, Counter).add
     add(1)

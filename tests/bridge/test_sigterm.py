@@ -21,7 +21,6 @@ def site() -> Iterator[Site]:
         yield site
 
 
-@pytest.mark.smoke
 def test_nested_blocks_unwind_and_other_threads_keep_what_they_hold(site: Site) -> None:
     program = """
     connect()

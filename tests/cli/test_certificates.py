@@ -113,7 +113,6 @@ def _check_with(python: str, tls: TlsConfig) -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.smoke
 def test_the_documented_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     manual = Path(__file__).parents[2] / "docs" / "deployment.md"
     monkeypatch.chdir(tmp_path)

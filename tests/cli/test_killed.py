@@ -122,7 +122,6 @@ def test_a_killed_recovery_resumes(tmp_path: Path) -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("eighths", [(3,), pytest.param((3, 7), marks=pytest.mark.slow)])
-@pytest.mark.smoke
 def test_a_killed_restore_resumes(tmp_path: Path, eighths: tuple[int, ...]) -> None:
     backup, _ = make(tmp_path)
 

@@ -365,7 +365,6 @@ def test_sql_is_bounded_in_size_and_time(nodes: Nodes) -> None:
 # --- lock -----------------------------------------------------------------------------------------
 
 
-@pytest.mark.smoke
 def test_lock_passes_the_token_the_arguments_and_the_status(nodes: Nodes, capfd) -> None:
     script = 'echo "$TRIORAFT_FENCING_TOKEN" "$@"; exit 42'
     assert nodes.run("lock", "a", "--", "sh", "-c", script, "sh", "--", "--json").code == 42

@@ -54,7 +54,6 @@ async def test_in_a_directory(commit: str, requests: str, release: Callable[[str
         await check_payments(node)
 
 
-@pytest.mark.smoke
 async def test_in_a_mixed_cluster(commit: str, release: Callable[[str], Path]) -> None:
     async with paying(release(commit), LEVELS[commit], 2) as nodes:
         new, old = nodes

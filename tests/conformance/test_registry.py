@@ -35,7 +35,6 @@ NOT_TAKEN: dict[tuple[str, str], str] = {
 def taken() -> dict[tuple[str, str], dict[int, str]]:
     for path in Path(__file__).parent.glob("test_*.py"):
         importlib.import_module(f"tests.conformance.{path.stem}")
-    importlib.import_module("tests.storage.test_conformance_wal")
     return tables.TAKEN
 
 

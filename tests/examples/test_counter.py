@@ -14,7 +14,6 @@ PROGRAM = Path(counter.__file__)
 
 
 @pytest.mark.processes
-@pytest.mark.smoke
 def test_the_count_survives_a_restart(tmp_path: Path) -> None:
     for said in ("5\n", "10\n"):
         done = progress.run(

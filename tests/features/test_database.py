@@ -32,7 +32,6 @@ def replica(tmp_path: Path) -> Replica:
 
 
 @pytest.mark.processes
-@pytest.mark.smoke
 def test_a_process_killed_at_any_step_resumes_from_the_last_batch(tmp_path: Path) -> None:
     calls = [Call("add", 1, {"customer": str(n % 7), "amount": n}) for n in range(12)]
     calls[5] = Call("add", 1, {"customer": "nothing", "amount": None})

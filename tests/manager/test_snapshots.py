@@ -1,6 +1,6 @@
 """Taking, sending, installing and restoring snapshots on whole nodes.
 
-Snapshots and restores run in threads, so these tests use `virtual_time`, which waits for them.
+Snapshots and restores run in threads, and virtual time waits for them.
 """
 
 from __future__ import annotations

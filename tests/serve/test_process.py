@@ -27,7 +27,6 @@ pytestmark = pytest.mark.processes
 TOKEN = "0123456789abcdef"
 
 
-@pytest.mark.smoke
 def test_a_node_under_systemd(start):
     write(SHOP, "shop.py")
     write(ALONE + 'http = "127.0.0.1:0"\nobjects = ["shop:Shop"]')

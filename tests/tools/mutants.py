@@ -55,7 +55,8 @@ PACKAGE_TESTS: Final = {
     "wire": ("tests/wire", "tests/transport"),
     "sessions": ("tests/sessions", "tests/group", "tests/manager"),
     "group": ("tests/group", "tests/manager"),
-    "replicated": ("tests/replicated", "tests/objects"),
+    "replicated": ("tests/features", "tests/replicated", "tests/objects"),
+    "objects": ("tests/features", "tests/objects"),
 }
 """The tests of each package, if they are not just ``tests/<package>``."""
 
@@ -962,7 +963,7 @@ def first_failure(tree: Path, arguments: Sequence[str], *, may_be_gone: bool = F
         RuntimeError: pytest could not run. That does not count as finding the mutant.
     """
     options = ["-x", "-q", "--tb=no", "-p", "no:cacheprovider", "-p", "no:randomly"]
-    environment = {**os.environ, "PYTHONPATH": str(tree)}
+    environment = {**os.environ, "PYTHONPATH": str(tree), "PYTHONHASHSEED": "1"}
     # Without cached bytecode, every run would compile the library and the tests again.
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
     run = subprocess.run(

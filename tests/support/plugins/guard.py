@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import _posixsubprocess
 import _thread
+import math
 import os
 import select
 import selectors
@@ -83,6 +84,13 @@ def _ban(
     return owner, name, checked
 
 
+def _ban_setting(name: str, allowed: tuple[float, ...]) -> tuple[Any, str, Any]:
+    """Return a patch that keeps a property from tying a mock clock to the real one."""
+    original = getattr(trio.testing.MockClock, name)
+    *_, setter = _ban(_SLEEP, original, "fset", unless=lambda _, value: value in allowed)
+    return trio.testing.MockClock, name, original.setter(setter)
+
+
 def _sleep(seconds: float, original: Callable[[float], None] = time.sleep) -> None:
     if _caller() not in GIL_YIELDERS:
         _reject(_SLEEP)
@@ -100,10 +108,6 @@ def _is_unix(_: socket.socket, family: int = -1, *__: Any, **___: Any) -> bool:
 
 def _needs_no_dns(*_: Any, flags: int = 0, **__: Any) -> bool:
     return bool(flags & socket.AI_NUMERICHOST)
-
-
-def _ignores_real_time(clock: trio.testing.MockClock, _deadline: float) -> bool:
-    return not clock.rate and clock.autojump_threshold in (0, float("inf"))
 
 
 _PROCESS, _THREAD = "starts a process", "starts a thread of its own"
@@ -124,8 +128,9 @@ _BANS = (
     _ban(_SLEEP, threading.Condition, "wait", unless=_is_the_world),  # also events and queues
     _ban(_SLEEP, select, "select", unless=lambda *arguments: arguments[3:] == (0,)),
     _ban(_SLEEP, selectors.DefaultSelector, "select", unless=lambda _, timeout=None: timeout == 0),
-    _ban(_SLEEP, trio_run.SystemClock, "start_clock"),
-    _ban(_SLEEP, trio.testing.MockClock, "deadline_to_sleep_time", unless=_ignores_real_time),
+    _ban(_SLEEP, trio_run.SystemClock, "__init__"),
+    _ban_setting("rate", allowed=(0,)),
+    _ban_setting("autojump_threshold", allowed=(0, math.inf)),
 )
 _BY_ORIGINAL = {id(getattr(owner, name)): new for owner, name, new in _BANS}
 

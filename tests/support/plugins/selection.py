@@ -1,28 +1,26 @@
-"""Divides the tests into three sets.
+"""Selects the *short run* of ``nox -s tests``, and the sample of slow tests for ``nox -s long``.
 
-- The *short run* of ``nox -s tests`` has the tests that take little time, and the tests of real
-  processes that are marked `smoke`, one per main feature.
-- `long` tests are the other tests of real processes, and those listed in `LONG_TESTS`.
-  ``--record-long`` updates that list from the durations of a run, so a new test is in the short run
-  until it has been measured.
-- `slow` tests are marked by hand. They are long variants of other tests, and CI runs a sample.
+A test is `short` because of where it is, and never because of a measured duration.
 """
 
 from __future__ import annotations
 
 import zlib
-from collections import Counter
 from pathlib import Path
 
 import pytest
 
 from tests.support import ROOT
+from tests.support.plugins.clocks import is_real
 from tests.support.plugins.limits import TIME_LIMIT, time_limit
 
-LONG_TESTS = ROOT / "tests/long_tests.txt"
+SHORT = ("conformance", "core", "features", "sessions", "wire", "test_guard.py", "test_readme.py")
+"""The layers without I/O, the main tests of each feature, and the guard that they rely on."""
 
-LONG_SECONDS = 0.2
-"""A test that takes longer than this, with its fixtures, is `long`."""
+README_EXAMPLE = "tests/test_readme.py::test_the_commands_and_programs_run_as_printed[README.md]"
+"""The only real test of the short run."""
+
+_SHORT_PATHS = tuple(f"{ROOT}/tests/{name}/" for name in SHORT)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -32,29 +30,29 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         metavar="N",
         help="of the slow tests, run only a fixed sample of N, each from a different file",
     )
-    parser.addoption(
-        "--record-long",
-        action="store_true",
-        help=f"update {LONG_TESTS.name} with the durations of this run",
-    )
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    if config.getoption("--record-long") and not hasattr(config, "workerinput"):
-        config.pluginmanager.register(Recorder())
+def _has_short_tests(path: Path) -> bool:
+    return f"{path}/".startswith(_SHORT_PATHS)
 
 
-def listed() -> set[str]:
-    return {line for line in LONG_TESTS.read_text().splitlines() if not line.startswith("#")}
+def is_short(item: pytest.Item) -> bool:
+    if is_real(item) or item.get_closest_marker("slow"):
+        return item.nodeid == README_EXAMPLE
+    return _has_short_tests(item.path)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Keep ``-m short`` from importing the other tests, which takes about as long as its run."""
+    if config.option.markexpr == "short" and collection_path.parent == ROOT / "tests":
+        return not _has_short_tests(collection_path) or None  # False would overrule `--ignore`
+    return None
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]):
-    long = listed()
-    for item in items:
-        marks = {mark.name for mark in item.iter_markers()}
-        if ("processes" in marks or item.nodeid in long) and not marks & {"smoke", "slow"}:
-            item.add_marker("long")
+    for item in filter(is_short, items):
+        item.add_marker("short")
     yield  # `-m` and `-k` deselect tests
     if (count := config.getoption("--sample")) is not None:
         keep_sample(config, items, count)
@@ -72,20 +70,3 @@ def keep_sample(config: pytest.Config, items: list[pytest.Item], count: int) -> 
     omitted = slow - {*[*by_file.values()][:count]}
     config.hook.pytest_deselected(items=[item for item in items if item in omitted])
     items[:] = [item for item in items if item not in omitted]
-
-
-class Recorder:
-    """Updates `LONG_TESTS` for the tests that have run."""
-
-    def __init__(self) -> None:
-        self.seconds = Counter[str]()
-
-    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        is_marked = "processes" in report.keywords or "slow" in report.keywords
-        self.seconds[report.nodeid] += 0 if is_marked else report.duration
-
-    def pytest_sessionfinish(self) -> None:
-        long = listed() - self.seconds.keys()
-        long |= {test for test, seconds in self.seconds.items() if seconds > LONG_SECONDS}
-        head = f"# Tests that take more than {LONG_SECONDS} s. See selection.py."
-        LONG_TESTS.write_text("\n".join([head, *sorted(long), ""]))

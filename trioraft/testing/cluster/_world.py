@@ -230,11 +230,12 @@ def _clock_importers(_module_count: int) -> list[ModuleType]:
 
 def _replace(functions: dict[Any, Any], modules: list[ModuleType]) -> list[tuple[Any, str, Any]]:
     """Patch every reference to `functions` in `modules`. Return the originals."""
+    kinds = (FunctionType, BuiltinFunctionType)
     found = [
         (module, name, value)
         for module in modules
         for name, value in list(vars(module).items())
-        if isinstance(value, FunctionType | BuiltinFunctionType) and value in functions
+        if type(value) in kinds and value in functions
     ]
     for module, name, value in found:
         setattr(module, name, functions[value])
