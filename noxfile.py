@@ -36,9 +36,6 @@ PROJECT = GROUPS["project"]
 # Each gets consecutive tests, so that it rarely repeats the module fixtures of another.
 WORKERS = ("-n", "3", "--dist=worksteal")
 
-# The order of a set of strings depends on this, and Python reads it only when it starts.
-FIXED_HASHES = {"PYTHONHASHSEED": "1"}
-
 # This many slow tests take up to about a minute on two cores.
 SLOW_SAMPLE = 8
 
@@ -65,6 +62,11 @@ def install(session: nox.Session, *groups: str, project: bool = True) -> None:
     session.install("-c", CONSTRAINTS, *(("-e", ".") if project else ()), *wanted)
 
 
+def run_pytest(session: nox.Session, *arguments: str) -> None:
+    # The order of a set of strings depends on this seed, which Python reads only when it starts.
+    session.run("python", "-m", "pytest", *arguments, env={"PYTHONHASHSEED": "1"})
+
+
 @nox.session
 def tests(session: nox.Session) -> None:
     """Run the main tests of each feature in virtual time, and the README's example."""
@@ -72,7 +74,7 @@ def tests(session: nox.Session) -> None:
     # These tests never wait, so more workers than CPUs would only repeat the collection.
     workers = ("-n", "auto", "--maxprocesses=4", "--dist=worksteal")
     selection = session.posargs or ("-m", "short")
-    session.run("python", "-m", "pytest", *workers, "--durations=5", *selection, env=FIXED_HASHES)
+    run_pytest(session, *workers, "--durations=5", *selection)
 
 
 @nox.session
@@ -80,7 +82,7 @@ def long(session: nox.Session) -> None:
     """Run the tests that `tests` leaves out, with a fixed sample of the slow ones."""
     install(session, "test-full")
     selection = ("-m", "not short", f"--sample={SLOW_SAMPLE}", *session.posargs)
-    session.run("python", "-m", "pytest", *WORKERS, "--durations=15", *selection, env=FIXED_HASHES)
+    run_pytest(session, *WORKERS, "--durations=15", *selection)
 
 
 # Tests that together exercise every dependency, including those of the extras.
@@ -113,7 +115,7 @@ def supported(session: nox.Session, versions: str) -> None:
     session.install(
         "-c", str(constraints), f".[{','.join(PROJECT['optional-dependencies'])}]", *test
     )
-    session.run("python", "-m", "pytest", *WORKERS, *(session.posargs or DEPENDENCY_TESTS))
+    run_pytest(session, *WORKERS, *(session.posargs or DEPENDENCY_TESTS))
 
 
 def oldest_versions() -> list[str]:
@@ -133,7 +135,7 @@ def coverage(session: nox.Session) -> None:
     """Run all tests, and require 100 % branch coverage of core and wire, and 95 % of the rest."""
     install(session, "test")
     session.run("python", "-m", "coverage", "erase")
-    session.run("python", "-m", "pytest", *WORKERS, "--cov", "--cov-report=", *session.posargs)
+    run_pytest(session, *WORKERS, "--cov", "--cov-report=", *session.posargs)
     strict = ",".join(FULLY_COVERED)
     session.log("layers that need full coverage: %s", strict)
     session.run(

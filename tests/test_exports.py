@@ -6,15 +6,13 @@ import ast
 import importlib
 import inspect
 import types
-from pathlib import Path
 
 import pytest
 
 import trioraft
 import trioraft.objects
+from tests.support import ROOT
 from trioraft import blocking
-
-ROOT = Path(__file__).parent.parent
 
 # The public API. Additions are deliberate, and removals need a "Breaking changes" fragment.
 PUBLIC = {

@@ -9,21 +9,18 @@ import sys
 import threading
 import time
 import zlib
-from pathlib import Path
 
 import pytest
 import trio
 import trio.testing
 
 import trioraft
-from tests.support import progress
+from tests.support import ROOT, progress
 from tests.support.manager.cluster import running_cluster
 from tests.support.plugins.clocks import virtual
 from trioraft import GroupConfig
 from trioraft.objects import Lock
 from trioraft.testing.cluster._world import EPOCH, virtual_world
-
-ROOT = Path(__file__).parents[1]
 
 
 class Steps(trio.abc.Instrument):
@@ -101,8 +98,14 @@ async def test_the_fixture_enters_the_virtual_world():
     assert time.time() == EPOCH + 3600
 
 
+@pytest.fixture
+def unguarded(seed):
+    with virtual(seed):
+        yield
+
+
 @pytest.mark.real
-async def test_virtual_time_waits_for_trio_path(virtual_time, tmp_path):
+async def test_virtual_time_waits_for_trio_path(unguarded, tmp_path):
     with virtual_world(2):  # leaving a world must not undo another
         pass
     os.mkfifo(pipe := tmp_path / "pipe")

@@ -7,12 +7,11 @@ import os
 import signal
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 import trioraft.blocking
-from tests.support import progress
+from tests.support import ROOT, progress
 from tests.support.bridge.kit import node
 from trioraft import (
     CommandFailedError,
@@ -24,8 +23,6 @@ from trioraft import (
 )
 
 pytestmark = pytest.mark.real
-
-ROOT = Path(__file__).parent.parent.parent
 
 
 class Counter(Replicated):

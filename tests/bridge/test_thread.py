@@ -10,14 +10,13 @@ import time
 import traceback
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
 import pytest
 import trio
 
-from tests.support import progress
+from tests.support import ROOT, progress
 from tests.support.bridge.kit import until
 from tests.support.children import fork
 from trioraft import BusyError, OutcomeUnknownError, _fairness
@@ -25,8 +24,6 @@ from trioraft.bridge import _thread
 from trioraft.bridge._thread import Bridge, Result
 
 pytestmark = pytest.mark.real
-
-ROOT = Path(__file__).parent.parent.parent
 
 
 @pytest.fixture

@@ -11,13 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import progress
+from tests.support import ROOT, progress
 from tests.support.cli.backups import make
 from tests.support.cli.kit import made_of, make_node, run
 from tests.support.cli.nodes import four_nodes
 from trioraft._types import EntryId
 
-ROOT = Path(__file__).parents[2]
 KILLED_EVERYWHERE = "KILLED_EVERYWHERE" in os.environ
 
 PROGRAM = """

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import ROOT
 from tests.support.cli.kit import G1, THREE, begin, live, run
 from tests.support.storage.kit import entries
 from trioraft import MultiRaftStorage, StorageConfig, WalStorage
@@ -21,7 +22,6 @@ from trioraft._types import EntryId
 from trioraft.core import Compaction
 from trioraft.wire import SnapshotEncoder, encode_value
 
-ROOT = Path(__file__).parents[2]
 STATE_MIB = int(os.environ.get("STATE_MIB", "8"))
 MEMORY_MIB_MAX = 128
 COMMAND = encode_value("a command")

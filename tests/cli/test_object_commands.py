@@ -16,6 +16,8 @@ from tests.support.manager.versions import New, Old
 from trioraft.cli._arguments import id_or_name, quota_size
 from trioraft.objects import Map
 
+pytestmark = pytest.mark.usefixtures("crashes")
+
 
 @pytest.mark.real
 async def test_a_rolling_upgrade(tmp_path):

@@ -11,12 +11,11 @@ import pytest
 import trio
 
 import trioraft
-from tests.support import progress
+from tests.support import ROOT, progress
 from tests.support.cli.kit import Ran, run
 
 from .placing_node import Jobs
 
-ROOT = Path(__file__).parents[2]
 pytestmark = pytest.mark.processes
 
 

@@ -11,6 +11,7 @@ import trioraft
 from tests.support.cli.kit import run
 from tests.support.manager.cluster import Cluster, address_of
 from tests.support.manager.groups import Nothing
+from tests.support.plugins.crashes import crash_at_stop
 from trioraft import command, step
 from trioraft.cli._connect import Nodes
 from trioraft.cli._doubts import ExchangeInspector, Member, Transaction
@@ -60,6 +61,7 @@ async def open_node(node_id, storage, network, addresses, groups, **options):
         config=FAST,
         **options,
     ) as manager:
+        crash_at_stop(manager)
         for group_id in groups:
             await manager.add_group(
                 group_id, Account(), members={1, 2, 3} if group_id == 1 else {1}

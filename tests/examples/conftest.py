@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 import sys
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
+from tests.support import ROOT
+
 EXAMPLES = ROOT / "examples"
 
 for directory in (EXAMPLES, EXAMPLES / "extending"):

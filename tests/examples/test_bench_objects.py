@@ -14,9 +14,9 @@ from benchmarks.objects import rows, scenario
 from benchmarks.objects.rows import BEFORE, OWN, Row
 from benchmarks.objects.systems import export
 
-pytestmark = pytest.mark.real
+from tests.support import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
+pytestmark = pytest.mark.real
 
 
 @attrs.frozen(eq=False)

@@ -17,7 +17,7 @@ from benchmarks.objects import scenario
 from benchmarks.page import PARTS, Page
 from benchmarks.servers import Connection, EtcdConnection, NatsConnection
 
-ROOT = Path(__file__).resolve().parents[2]
+from tests.support import ROOT
 
 
 class Server:

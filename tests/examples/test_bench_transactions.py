@@ -8,6 +8,7 @@ import pytest
 from benchmarks import cli, transactions
 
 
+@pytest.mark.real
 @pytest.mark.slow
 def test_a_tiny_run_reports_each_load(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

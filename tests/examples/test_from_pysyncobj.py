@@ -14,9 +14,8 @@ from typing import Any
 import pytest
 from launcher.ports import free_ports
 
-from tests.support import progress
+from tests.support import ROOT, progress
 
-ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "pysyncobj.md").read_text()
 NOT_FOR_USERS = {"conf", "encryptor"}
 

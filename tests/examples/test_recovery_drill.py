@@ -13,9 +13,8 @@ from pathlib import Path
 import pytest
 from launcher.ports import free_ports, is_free
 
-from tests.support import progress
+from tests.support import ROOT, progress
 
-ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "backup.md").read_text()
 BLOCKS = dict(re.findall(r"<!-- name: ([\w.-]+) -->\n```\w+\n(.*?)```", PAGE, re.DOTALL))
 

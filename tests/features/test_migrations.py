@@ -355,6 +355,7 @@ class NeedsData(Bank1):
 ADD = ("add", {"who": "a", "euros": 1})
 
 
+@pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "commands", "text"),
@@ -369,7 +370,7 @@ def test_check_finds_faults_of_migrations(kind: Any, commands: Any, text: str) -
         check(kind, commands, examples=10)
 
 
-@pytest.mark.real
+@pytest.mark.processes
 @pytest.mark.slow
 def test_check_accepts_correct_migrations() -> None:
     check(Bank3, examples=30)

@@ -34,6 +34,8 @@ from trioraft.manager._address_book import PeerRecords
 from trioraft.storage import DiskCall, MemoryStorage, PeerRecord
 from trioraft.wire import ADDRESS_BYTES_MAX, NodeAddress
 
+pytestmark = pytest.mark.usefixtures("crashes")
+
 NEW = "127.0.0.1:9000"
 
 

@@ -319,6 +319,7 @@ async def test_idle_groups_have_no_tasks() -> None:
     assert await count(100) == await count(1) < 130
 
 
+@pytest.mark.usefixtures("crashes")
 @pytest.mark.slow
 async def test_an_idle_group_holds_few_objects() -> None:
     """The garbage collector blocks the event loop while it traverses these objects."""

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from tests.support import progress
+from tests.support import ROOT, progress
 from tests.support.compat.shared import checkout
 from tests.support.objects.databases import Replica, Shop, look, photograph, start
 from trioraft import CommandFailedError, ConfigError, QuotaExceededError, StorageError
@@ -24,7 +24,6 @@ from trioraft.objects._sqlite import _codes, _in_memory
 from trioraft.replicated._methods import UPGRADE, Call
 from trioraft.replicated._results import open_answer
 
-ROOT = Path(__file__).parents[2]
 LAST = 2**63 - 1
 
 

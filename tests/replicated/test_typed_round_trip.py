@@ -29,6 +29,8 @@ from trioraft.client import connect_node
 from trioraft.group import driver_of
 from trioraft.testing import RaftCluster, raft_cluster
 
+pytestmark = pytest.mark.usefixtures("crashes")
+
 NODES = (1, 2, 3)
 
 
@@ -174,7 +176,6 @@ EVERYDAY = [
 ]
 
 
-@pytest.mark.usefixtures("crashes")
 @settings(max_examples=2, **OPTIONS)
 @example(EVERYDAY)
 @given(PAIRS)

@@ -18,9 +18,8 @@ from trioraft.observe import Repeats
 from trioraft.storage import DiskCall, NoSpaceError, RealDisk, SimulatedDisk, _disk, _disk_thread
 from trioraft.storage._disk import Disk
 
-pytestmark = pytest.mark.real
 
-
+@pytest.mark.real
 async def test_read_falls_back_to_a_thread_without_nonblocking_preadv(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -55,6 +54,7 @@ async def place(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[Disk, s
     return disk if request.param == "real" else await disk.for_log(str(tmp_path)), f"{tmp_path}/a/b"
 
 
+@pytest.mark.real
 async def test_all_disks_behave_alike(place: tuple[Disk, str]) -> None:
     disk, base = place
     with pytest.raises(FileNotFoundError):
@@ -130,6 +130,7 @@ async def test_all_disks_behave_alike(place: tuple[Disk, str]) -> None:
     disk.close(await disk.lock(base))
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT, None])
 async def test_a_real_write_without_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int | None
@@ -167,6 +168,7 @@ async def test_a_real_write_without_space(
     disk.close(file)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("verb", ["open", "rename", "mkdir"])
 async def test_a_real_directory_without_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, verb: str
@@ -349,6 +351,7 @@ async def test_capacity_and_hooks() -> None:
     assert [call.number for call in seen] == [1, 2, 3, 4]
 
 
+@pytest.mark.real
 async def test_reads_and_writes_do_not_block_each_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -413,6 +416,7 @@ async def test_child_forked_during_startup_does_not_keep_the_lock(
     assert str(tmp_path) not in found[0]
 
 
+@pytest.mark.real
 async def test_lock_is_released_despite_a_duplicated_descriptor(tmp_path: Path) -> None:
     disk = RealDisk()
     lock = await disk.lock(f"{tmp_path}")
@@ -422,6 +426,7 @@ async def test_lock_is_released_despite_a_duplicated_descriptor(tmp_path: Path) 
     os.close(copy)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("for_log", [False, True])
 async def test_open_is_retried_when_descriptors_run_out(
     for_log: bool,

@@ -183,8 +183,9 @@ async def test_a_group_without_a_leader_is_found(monkeypatch: pytest.MonkeyPatch
     assert names == ["test_a_group_without_a_leader_is_found", "__aexit__"]
 
 
+@pytest.mark.real
 async def test_time_is_virtual_only_inside_the_block() -> None:
-    clock = trio.lowlevel.current_clock()
+    clock, wall_clock = trio.lowlevel.current_clock(), time.time
     with trio.fail_after(3600):
         async with raft_cluster(Jobs) as cluster:
             before = time.time()
@@ -192,3 +193,4 @@ async def test_time_is_virtual_only_inside_the_block() -> None:
             assert time.time() >= before + 30
             await cluster.object.add(1)
     assert trio.lowlevel.current_clock() is clock
+    assert time.time is wall_clock

@@ -11,11 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import progress
+from tests.support import ROOT, progress
 from trioraft.objects import Counter
 from trioraft.testing import raft_cluster
-
-ROOT = Path(__file__).parents[2]
 
 TESTS = """
 import pytest, trio

@@ -8,10 +8,8 @@ from pathlib import Path
 
 import pytest
 
-import trioraft
-from tests.support import progress
+from tests.support import ROOT, progress
 
-ROOT = Path(trioraft.__file__).parents[1]
 PAGE = Path(__file__).parents[2] / "docs" / "testing.md"
 
 

@@ -12,9 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import progress
+from tests.support import ROOT, progress
 
-ROOT = Path(__file__).parents[2]
 PLUGIN = "trioraft.testing.plugin"
 
 CONFTEST = """

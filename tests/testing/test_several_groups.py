@@ -227,6 +227,7 @@ def test_invalid_groups_are_rejected(program: Any, options: Any, text: str) -> N
 ORDER = [("order", {"id": 1})]
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("in_this_process")
 @pytest.mark.parametrize(
     "kind, commands, text",

@@ -40,20 +40,21 @@ def test_generated_values_pass_and_reach_the_state(capsys: pytest.CaptureFixture
     assert not capsys.readouterr().err
 
 
-@pytest.mark.real
+@pytest.mark.processes
 @pytest.mark.slow
 def test_default_factories_run_at_the_caller() -> None:
     orders = an_order(), Order([], by=Coupon(percent=5))
     check(Shop, [("place", {"order": order}) for order in orders * 2])
 
 
+@pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [Map[Item], Queue[Item]])
 def test_a_built_in_type_with_typed_values_passes(kind: Any) -> None:
     check(kind, examples=20)
 
 
-@pytest.mark.real
+@pytest.mark.processes
 @pytest.mark.slow
 def test_given_values_of_a_map_are_converted() -> None:
     check(Map[Item], [("put", {"key": "a", "value": Item("tea", Decimal(1))})])
@@ -203,7 +204,7 @@ class Tickets(Replicated):
             self.used[ticket] = time.time_ns()
 
 
-@pytest.mark.real
+@pytest.mark.processes
 @pytest.mark.slow
 def test_typed_results_become_arguments() -> None:
     with pytest.raises(PropertyViolation, match=r"Tickets.use\(ticket='0000.*'used' would differ"):

@@ -55,8 +55,7 @@ PACKAGE_TESTS: Final = {
     "wire": ("tests/wire", "tests/transport"),
     "sessions": ("tests/sessions", "tests/group", "tests/manager"),
     "group": ("tests/group", "tests/manager"),
-    "replicated": ("tests/features", "tests/replicated", "tests/objects"),
-    "objects": ("tests/features", "tests/objects"),
+    "replicated": ("tests/replicated", "tests/objects"),
 }
 """The tests of each package, if they are not just ``tests/<package>``."""
 
@@ -907,7 +906,7 @@ def stages(mutant: Mutant, found_by: Mapping[str, str]) -> Iterator[tuple[str, S
     if mutant.name in found_by:
         yield "recorded", (found_by[mutant.name],)
     package = mutant.path.partition("/")[0]
-    own = PACKAGE_TESTS.get(package, (f"tests/{package}",))
+    own = (*PACKAGE_TESTS.get(package, (f"tests/{package}",)), "tests/features")
     own = tuple(folder for folder in own if (ROOT / folder).is_dir())
     fast = ("-m", "not slow")
     if nearest := nearest_files(mutant, own, found_by):

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import json
 import re
-import threading
 from collections.abc import Callable, Iterable
 from types import SimpleNamespace
 from typing import Any, cast
@@ -17,6 +16,7 @@ import trio.testing
 
 import trioraft
 from tests.support.manager.cluster import Journal, SimNode, eventually, running_cluster
+from tests.support.plugins.clocks import Gate
 from trioraft.group import Driver, Trouble, Waiter, driver_of
 from trioraft.manager import group_report, group_rows, node_report
 from trioraft.manager._hosting import Hosting
@@ -118,16 +118,16 @@ async def test_a_failed_disk() -> None:
 
 class Hanging(Journal):
     blocking = True
-    released = threading.Event()
+    released: Gate
 
     def apply(self, command: Any, context: trioraft.ApplyContext) -> Any:
         if command == "hang":
-            self.released.wait(timeout=30)
+            self.released.wait()
         return super().apply(command, context)
 
 
-@pytest.mark.real
 async def test_a_hung_state_machine_is_reported() -> None:
+    Hanging.released = Gate()
     async with running_cluster(machine=Hanging) as cluster:
         with trio.fail_after(30):
             leader = await cluster.leader()

@@ -135,6 +135,7 @@ async def test_a_node_that_returns_in_another_zone_loses_replicas() -> None:
         assert directory_of(up(cluster)).nodes[6]["load"] == 4
 
 
+@pytest.mark.usefixtures("crashes")
 @pytest.mark.slow
 @pytest.mark.parametrize("zone", "abc")
 @pytest.mark.parametrize("operation", ["drain", "resize"])

@@ -103,13 +103,6 @@ def _virtual_by_default(request: pytest.FixtureRequest, seed: int) -> Iterator[N
             yield
 
 
-@pytest.fixture
-def virtual_time(seed: int) -> Iterator[None]:
-    """Virtual time without the guard, for a test that is marked `real` for another reason."""
-    with virtual(seed):
-        yield
-
-
 @pytest.hookimpl(wrapper=True)
 def pytest_fixture_setup(
     fixturedef: pytest.FixtureDef[Any], request: pytest.FixtureRequest

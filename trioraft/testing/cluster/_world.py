@@ -228,18 +228,13 @@ def _clock_importers(_module_count: int) -> list[ModuleType]:
     ]
 
 
-def _replace(functions: dict[Any, Any], modules: list[ModuleType]) -> list[tuple[Any, str, Any]]:
-    """Patch every reference to `functions` in `modules`. Return the originals."""
+def _replace(functions: dict[Any, Any], modules: list[ModuleType]) -> None:
+    """Patch every reference to `functions` in `modules`."""
     kinds = (FunctionType, BuiltinFunctionType)
-    found = [
-        (module, name, value)
-        for module in modules
-        for name, value in list(vars(module).items())
-        if type(value) in kinds and value in functions
-    ]
-    for module, name, value in found:
-        setattr(module, name, functions[value])
-    return found
+    for module in modules:
+        for name, value in list(vars(module).items()):
+            if type(value) in kinds and value in functions:
+                setattr(module, name, functions[value])
 
 
 # --- threads --------------------------------------------------------------------------------------
