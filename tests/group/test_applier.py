@@ -16,7 +16,7 @@ from tests.support.group.applier import AT, Bench
 from tests.support.group.taking_kit import (
     BlockingRecorder,
     Caller,
-    Gate,
+    RealGate,
     Recorder,
     encoded,
     entry,
@@ -177,7 +177,7 @@ class TestCommands:
 
     @pytest.mark.real
     async def test_a_slow_commands_result_is_delivered_before_the_batch_ends(self) -> None:
-        with Gate() as gate:
+        with RealGate() as gate:
             bench, first, last = Bench(Sleepy(gate)), Caller(), Caller()
             bench.proposals.add(first, EntryId(1, 1))
             bench.proposals.add(last, EntryId(1, 3))
@@ -198,7 +198,7 @@ class TestCommands:
 
     @pytest.mark.real
     async def test_a_query_need_not_wait_for_a_slow_batch(self) -> None:
-        with Gate() as gate:
+        with RealGate() as gate:
             bench, caller = Bench(Sleepy(gate)), Caller()
             bench.applier.add(
                 [entry(1, "wait"), entry(2, "sleep"), *(entry(index) for index in range(3, 10))]
@@ -267,7 +267,7 @@ class Sleepy(Dozing):
 
     blocking = True
 
-    def __init__(self, gate: Gate) -> None:
+    def __init__(self, gate: RealGate) -> None:
         super().__init__()
         self.gate = gate
 
@@ -283,7 +283,7 @@ class Sleepy(Dozing):
 class Slow(BlockingRecorder):
     """A blocking state machine that can wait at a gate, and that detects concurrent calls."""
 
-    def __init__(self, gate: Gate) -> None:
+    def __init__(self, gate: RealGate) -> None:
         super().__init__()
         self.gate = gate
         self.at_once = threading.Lock()
@@ -363,7 +363,7 @@ class TestRestoring:
 
     @pytest.mark.real
     async def test_a_batch_that_runs_is_finished_first(self) -> None:
-        with Gate() as gate:
+        with RealGate() as gate:
             bench = Bench(Slow(gate))
             bench.shelf.files[AT] = encoded([[9, "from afar"]], AT)
             caller = Caller()
@@ -422,7 +422,7 @@ class TestRestoring:
     async def test_an_interrupted_restore_does_not_advance_the_applied_index(
         self, opened: bool
     ) -> None:
-        with Gate() as gate:
+        with RealGate() as gate:
 
             class Hanging(Recorder):
                 def restore(self, records: Iterator[Any]) -> None:
@@ -468,7 +468,7 @@ class TestViews:
 
     @pytest.mark.real
     async def test_a_blocking_view_is_taken_in_a_thread_between_batches(self) -> None:
-        with Gate() as gate:
+        with RealGate() as gate:
             machine = Slow(gate)
             bench = Bench(machine)
             views: list[Any] = []
@@ -496,7 +496,7 @@ class TestViews:
 
     @pytest.mark.real
     async def test_no_batch_runs_while_a_view_is_taken_in_the_thread(self) -> None:
-        with Gate() as gate:
+        with RealGate() as gate:
             bench = Bench(Slow(gate))
             views: list[Any] = []
 

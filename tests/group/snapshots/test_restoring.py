@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from tests.support.group.taking_kit import KEY, Gate, Recorder, Shelf, encoded, until
+from tests.support.group.taking_kit import KEY, RealGate, Recorder, Shelf, encoded, until
 from trioraft import StateMachine, StorageError
 from trioraft._errors import CorruptSnapshotError, SnapshotError
 from trioraft._types import EntryId, GroupKey
@@ -221,7 +221,7 @@ class TestCancelled:
     @pytest.mark.real
     @pytest.mark.parametrize("swallows", [False, True])
     async def test_cancellation_stops_the_restore_at_the_next_record(self, swallows: bool) -> None:
-        with Gate() as gate:
+        with RealGate() as gate:
 
             class Dogged(StateMachine):
                 taken = 0
@@ -263,7 +263,7 @@ class TestCancelled:
 
     @pytest.mark.real
     async def test_a_hung_restore_is_abandoned_after_a_timeout(self) -> None:
-        with Gate() as gate:
+        with RealGate() as gate:
 
             class Hanging(StateMachine):
                 def restore(self, records: Iterator[Any]) -> None:

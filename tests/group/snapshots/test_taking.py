@@ -25,7 +25,7 @@ from tests.support.group.taking_kit import (
     FakeCore,
     FakeGroup,
     FakeHost,
-    Gate,
+    RealGate,
     Recorder,
     Shelf,
     decoded,
@@ -116,7 +116,7 @@ class TestWhen:
 
     @pytest.mark.real
     async def test_entries_applied_during_a_snapshot_count_toward_the_next(self) -> None:
-        with Gate() as gate:
+        with RealGate() as gate:
 
             def through(records: Iterator[Any]) -> Iterator[Any]:
                 if machine.views == 1:
@@ -157,7 +157,7 @@ class TestFrozen:
     @pytest.mark.real
     @pytest.mark.parametrize("blocking", [False, True])
     async def test_the_view_is_frozen_while_the_group_continues(self, blocking: bool) -> None:
-        with Gate() as gate:
+        with RealGate() as gate:
 
             def through(records: Iterator[Any]) -> Iterator[Any]:
                 yield next(records)
@@ -434,7 +434,7 @@ class TestHanging:
     async def test_sn_12_hung_snapshot_code_blocks_only_its_own_snapshot(
         self, patient_clock: trio.testing.MockClock
     ) -> None:
-        with Gate() as gate:
+        with RealGate() as gate:
 
             def through(records: Iterator[Any]) -> Iterator[Any]:
                 gate.pass_through()
@@ -463,7 +463,7 @@ class TestHanging:
     @pytest.mark.real
     async def test_a_stop_abandons_a_hung_snapshot_without_committing_it(self) -> None:
         ended = False
-        with Gate() as gate:
+        with RealGate() as gate:
 
             def through(records: Iterator[Any]) -> Iterator[Any]:
                 nonlocal ended
@@ -495,7 +495,7 @@ class TestHanging:
 
     @pytest.mark.real
     async def test_a_failing_group_abandons_a_hung_snapshot(self) -> None:
-        with Gate() as gate:
+        with RealGate() as gate:
 
             def through(records: Iterator[Any]) -> Iterator[Any]:
                 gate.pass_through()
@@ -561,7 +561,7 @@ class TestTake:
 
     @pytest.mark.real
     async def test_a_caller_gets_a_new_snapshot_if_the_running_one_is_too_old(self) -> None:
-        with Gate() as gate:
+        with RealGate() as gate:
 
             def through(records: Iterator[Any]) -> Iterator[Any]:
                 gate.pass_through()
@@ -613,7 +613,7 @@ class TestTake:
 
     @pytest.mark.real
     async def test_an_earlier_snapshots_failure_does_not_reach_a_later_caller(self) -> None:
-        with Gate() as gate:
+        with RealGate() as gate:
 
             def through(records: Iterator[Any]) -> Iterator[Any]:
                 gate.pass_through()
@@ -641,7 +641,7 @@ class TestTake:
 
     @pytest.mark.real
     async def test_a_cancelled_caller_does_not_abort_the_snapshot(self) -> None:
-        with Gate() as gate:
+        with RealGate() as gate:
 
             def through(records: Iterator[Any]) -> Iterator[Any]:
                 gate.pass_through()
@@ -658,7 +658,7 @@ class TestTake:
 
     @pytest.mark.real
     async def test_a_stop_fails_waiting_and_later_callers(self) -> None:
-        with Gate() as gate:
+        with RealGate() as gate:
 
             def through(records: Iterator[Any]) -> Iterator[Any]:
                 gate.pass_through()
@@ -729,7 +729,7 @@ class TestInstalled:
 
     @pytest.mark.real
     async def test_records_are_not_pulled_any_more(self) -> None:
-        with Gate() as gate:
+        with RealGate() as gate:
             pulled = 0
 
             def through(records: Iterator[Any]) -> Iterator[Any]:
@@ -758,7 +758,7 @@ class TestInstalled:
 
     @pytest.mark.real
     async def test_a_waiting_caller_gets_the_installed_snapshot(self) -> None:
-        with Gate() as gate:
+        with RealGate() as gate:
 
             def through(records: Iterator[Any]) -> Iterator[Any]:
                 gate.pass_through()

@@ -387,7 +387,7 @@ async def until(condition: Callable[[], Any]) -> None:
         await trio.sleep(0.001)
 
 
-class Gate:
+class RealGate:
     """Blocks a thread until opened. It opens automatically at the end of a `with` block, so that no
     thread leaks.
     """
