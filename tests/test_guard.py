@@ -12,7 +12,7 @@ import threading
 import time
 from contextlib import suppress
 from multiprocessing.util import spawnv_passfds
-from time import sleep
+from time import monotonic, sleep
 
 import pytest
 import trio
@@ -70,6 +70,7 @@ def test_each_trio_run_continues_the_virtual_time():
     assert time.time() == EPOCH
     trio.run(trio.sleep, 3600)
     assert trio.run(trio.to_thread.run_sync, time.time) == time.time() - 1 == EPOCH + 3601
+    assert monotonic() == 3602
 
 
 @pytest.fixture(scope="module")

@@ -227,6 +227,7 @@ MODES = {
 }
 
 
+@pytest.mark.usefixtures("crashes")
 @pytest.mark.parametrize("name", MODES)
 def test_every_operation_works(name, tmp_path):
     recorder, mode = Recorder(name), MODES[name]

@@ -115,6 +115,27 @@ async def test_a_timer_and_its_message_survive_a_power_cut(nodes, cluster):
     assert await ada.at_least(Decimal()) == Decimal("1.40")
 
 
+async def test_a_users_test_cluster_skips_to_a_timer(raft_cluster, seed):
+    async with raft_cluster({"ada": Account, "bob": Account}, seed=seed) as cluster:
+        await cluster.open("ada", Account).pay_later(86_400, "bob", Decimal(3))
+        await cluster.fast_forward(86_400)
+        assert await cluster.open("bob", Account).at_least(Decimal()) == 3
+
+
+async def test_a_dead_node_is_replaced(seed):
+    config = trioraft.PlacementConfig(objects=[Counter], directory=[1, 2, 3], replace_after=10)
+    async with (
+        placing(4, seed=seed, placement=lambda _: config) as nodes,
+        connect(nodes) as cluster,
+    ):
+        visits = await cluster.create_group("visits", Counter)
+        await visits.add(5)
+        await nodes.crash(dead := (await cluster.list_groups())[0].nodes[0])
+        while {*(await cluster.list_groups())[0].nodes} != {1, 2, 3, 4} - {dead}:
+            await trio.sleep(1)
+        assert await visits.get() == 5
+
+
 async def test_transactions_are_atomic_and_a_failed_message_is_kept(cluster):
     ada, bob = [await cluster.create_group(name, Account) for name in ("ada", "bob")]
     await ada.add(Decimal(3))
@@ -123,6 +144,10 @@ async def test_transactions_are_atomic_and_a_failed_message_is_kept(cluster):
     with pytest.raises(ValueError, match="overdrawn"):
         await cluster.atomically(*steps)
     assert [await each.at_least(Decimal()) for each in (bob, ada)] == [2, 1]
+
+    names = await cluster.create_group("names", Map)
+    with pytest.raises(trioraft.ConditionFailedError):
+        await cluster.atomically(steps[0], step(names.put_if, "ada", 1, 7).or_abort())
 
     await ada.pay("bob", Decimal(-5))
     await trio.sleep(1)

@@ -43,6 +43,16 @@ async def test_a_new_node_replaces_an_old_one(site):
         assert "notes" in (await succeed(site, line)).out
 
 
+async def test_a_group_is_resized_and_a_node_is_drained(site):
+    await succeed(site, "resize-group notes --replicas 1")
+    await succeed(site, "rebalance --wait")
+    (host,) = (await site.any().find_group("notes")).nodes
+    assert "notes" in (await succeed(site, f"plan --without {host}")).out
+    await succeed(site, f"rebalance --without {host} --wait")
+    assert host not in (await site.any().find_group("notes")).nodes
+    assert await has_all_writes(site)
+
+
 async def test_a_backup_is_restored_as_another_cluster(site):
     await succeed(site, "backup all.backup")
     await site.stop([1, 2, 3])
@@ -53,6 +63,7 @@ async def test_a_backup_is_restored_as_another_cluster(site):
     site.cluster_id = "copy"
     await site.start([1, 2, 3])
     assert await has_all_writes(site)
+    assert "nothing is in doubt" in (await succeed(site, "in-doubt")).out
 
 
 async def test_a_survivor_is_recovered_after_the_loss_of_the_majority(site):

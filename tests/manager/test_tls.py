@@ -40,7 +40,7 @@ from trioraft.manager import _certificates
 from trioraft.observe import Announcer, Counters
 from trioraft.transport import Credentials
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.usefixtures("crashes"), pytest.mark.real]
 
 SECRET = b"a word that no one else may read"
 
@@ -272,7 +272,7 @@ async def test_a_cluster_goes_from_plain_text_to_tls(tmp_path: Path) -> None:
                         for other in others:
                             clients.start_soon(load.client, other)
                         await load.wait(10)
-                        await cluster.stop(number, crash=True)
+                        await cluster.stop(number)
                         await load.wait(10)
                         await cluster.start(number, tls, insecure=insecure)
                         await cluster.wait_lanes()

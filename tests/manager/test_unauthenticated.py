@@ -22,6 +22,7 @@ from trioraft.transport import Address
 from trioraft.wire import Hello, decode_welcome, encode_hello
 
 
+@pytest.mark.usefixtures("crashes")
 @pytest.mark.processes
 async def test_a_node_restarts_while_a_forked_child_is_alive(tmp_path: Path) -> None:
     """A child forked while the node ran holds neither its data directory nor its port."""

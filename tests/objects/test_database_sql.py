@@ -501,7 +501,7 @@ class Shop(ReplicatedDatabase):
                 rows.append(str(error))
         return rows
 machine = Shop(directory)
-machine._trioraft.state.level = 0
+getattr(machine._trioraft, "state", machine._trioraft).level = 0  # the release has no `state`
 applied = machine.stored_index()
 for index, entry in list(enumerate(log, 1))[applied:]:
     call = Call("", 2, {}) if entry is None else Call("each", 1, Shop.each.body.pack(entry, {}))

@@ -8,7 +8,6 @@ import time
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
-from fractions import Fraction
 from pathlib import Path
 from typing import Any
 from uuid import UUID, uuid4
@@ -22,14 +21,6 @@ from tests.support.testing.shop import Coupon, Item, Order, Shop, an_order
 from trioraft import ConfigError, Replicated, WireError, command, query, register_type
 from trioraft.objects import Map, Queue
 from trioraft.testing import LocalObject, PropertyViolation, check, raft_cluster, simulate
-
-register_type(
-    Fraction,
-    tuple[int, int],
-    encode=lambda value: (value.numerator, value.denominator),
-    decode=lambda pair: Fraction(*pair),
-)
-
 
 # --- check ----------------------------------------------------------------------------------------
 

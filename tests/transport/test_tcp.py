@@ -46,9 +46,8 @@ from trioraft.transport._outbox import Outbox, Overflow, SendRound
 from trioraft.transport._tcp import open_tcp, quick_receive
 from trioraft.wire import BodyKind, Envelope, Forward, FrameReader, Settings
 
-pytestmark = pytest.mark.real
 
-
+@pytest.mark.real
 async def test_three_send_methods_reach_the_receiver() -> None:
     async with pair() as (one, two, _):
         one.transport.send_append_entries(
@@ -65,6 +64,7 @@ async def test_three_send_methods_reach_the_receiver() -> None:
         assert frames[1] == (1, [vote(1, 2, term=9)])
 
 
+@pytest.mark.real
 async def test_two_connections_are_opened_and_both_sides_are_notified() -> None:
     async with pair() as (one, two, _):
         await until(lambda: one.receiver.connected_peers == [2, 2])
@@ -74,6 +74,7 @@ async def test_two_connections_are_opened_and_both_sides_are_notified() -> None:
         assert two.receiver.checked == [identity(1)] * 2
 
 
+@pytest.mark.real
 async def test_queued_messages_are_sent_as_one_frame_and_delivered_in_one_call() -> None:
     async with pair() as (one, two, _):
         for group in range(500):
@@ -82,6 +83,7 @@ async def test_queued_messages_are_sent_as_one_frame_and_delivered_in_one_call()
         assert len(two.receiver.frames) == 1
 
 
+@pytest.mark.real
 async def test_a_small_round_leaves_as_one_frame_before_any_other_task_runs() -> None:
     async with pair() as (one, two, _):
         await trio.testing.wait_all_tasks_blocked()
@@ -95,6 +97,7 @@ async def test_a_small_round_leaves_as_one_frame_before_any_other_task_runs() ->
         assert len(two.receiver.frames) == 1
 
 
+@pytest.mark.real
 async def test_remainder_of_a_partial_write_follows_in_order() -> None:
     async with pair() as (one, two, _):
         for index in range(1, 101):
@@ -197,6 +200,7 @@ async def test_direct_write_does_not_bypass_an_encrypting_stream() -> None:
         assert reader.next_frame() is not None
 
 
+@pytest.mark.real
 async def test_round_sent_to_a_broken_connection_is_reported() -> None:
     async with pair() as (one, two, _):
         await trio.testing.wait_all_tasks_blocked()
@@ -208,6 +212,7 @@ async def test_round_sent_to_a_broken_connection_is_reported() -> None:
         await one.receiver.wait(lambda: 2 in one.receiver.unreachable_peers)
 
 
+@pytest.mark.real
 async def test_batch_bytes_max_splits_and_one_larger_message_goes_alone() -> None:
     one = Node(identity(1), config=TcpTransportConfig(batch_bytes_max=10_000))
     async with pair(one) as (_, two, _nursery):
@@ -220,6 +225,7 @@ async def test_batch_bytes_max_splits_and_one_larger_message_goes_alone() -> Non
         assert [len(envelopes) for _, envelopes in two.receiver.frames] == [3, 3, 3, 1]
 
 
+@pytest.mark.real
 async def test_messages_on_one_connection_stay_in_order() -> None:
     async with pair() as (one, two, _):
         for index in range(1, 2001):
@@ -232,6 +238,7 @@ async def test_messages_on_one_connection_stay_in_order() -> None:
         )  # type: ignore[union-attr]  # appends
 
 
+@pytest.mark.real
 async def test_peer_without_an_address_is_counted() -> None:
     async with pair() as (one, _two, _):
         one.transport.send_append_entries(9, [append(1, 9)])
@@ -246,6 +253,7 @@ async def test_peer_without_an_address_is_counted() -> None:
         assert (caught.value.kind, caught.value.peer) == ("unknown-peer", 9)
 
 
+@pytest.mark.real
 async def test_messages_to_an_absent_peer_are_dropped_and_reported_once() -> None:
     async with pair(wait=False) as (one, _two, _nursery):
         one.transport.set_address(3, "127.0.0.1:1")
@@ -260,6 +268,7 @@ async def test_messages_to_an_absent_peer_are_dropped_and_reported_once() -> Non
         assert one.peer(3).last_refusal.startswith("away: ")
 
 
+@pytest.mark.real
 async def test_receiver_is_not_called_from_inside_a_send_method() -> None:
     one = Node(identity(1), config=TcpTransportConfig(queue_messages_max=1))
     async with pair(one):
@@ -268,6 +277,7 @@ async def test_receiver_is_not_called_from_inside_a_send_method() -> None:
         await one.receiver.wait(lambda: 2 in one.receiver.unreachable_peers)
 
 
+@pytest.mark.real
 async def test_broken_connection_is_reported_and_reopened() -> None:
     async with pair() as (one, two, _nursery):
         for callers in list(two.server._callers.values()):
@@ -279,6 +289,7 @@ async def test_broken_connection_is_reported_and_reopened() -> None:
         await two.receiver.wait(lambda: len(two.receiver.envelopes) == 1)
 
 
+@pytest.mark.real
 async def test_message_above_frame_bytes_max_is_dropped_and_the_others_go() -> None:
     one = Node(identity(1), config=TcpTransportConfig(frame_bytes_max=1 << 20))
     async with pair(one) as (_, two, _nursery):
@@ -291,6 +302,7 @@ async def test_message_above_frame_bytes_max_is_dropped_and_the_others_go() -> N
         assert one.peer(2).dropped_messages == 1
 
 
+@pytest.mark.real
 async def test_log_entry_is_delivered_despite_both_frame_limits() -> None:
     """The entry was accepted under a higher limit, and a follower has no other way to get it."""
     told = attrs.evolve(identity(1), settings=Settings(frame_bytes_max=3 << 20))
@@ -302,6 +314,7 @@ async def test_log_entry_is_delivered_despite_both_frame_limits() -> None:
         assert one.peer(2).dropped_messages == 0
 
 
+@pytest.mark.real
 async def test_unencodable_message_is_dropped_alone(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -313,6 +326,7 @@ async def test_unencodable_message_is_dropped_alone(
         assert "cannot be sent" in caplog.text
 
 
+@pytest.mark.real
 async def test_TP_3_slow_peer_is_bounded_and_others_do_not_notice() -> None:
     """A slow reader's queue is bounded, memory stays flat, and the other peer stays responsive."""
     limit = 4 << 20
@@ -357,6 +371,7 @@ async def test_TP_3_slow_peer_is_bounded_and_others_do_not_notice() -> None:
         one.transport.send_vote(3, [vote(1, 3)])
 
 
+@pytest.mark.real
 async def test_TP_3_write_timeout_disconnects_a_peer_that_does_not_read() -> None:
     one = Node(identity(1), config=TcpTransportConfig(write_timeout=0.2, read_timeout=30))
     async with pair(one, wait=False) as (_, _two, nursery):
@@ -393,6 +408,7 @@ class Slow:
         assert await server._greet(stream, caller) is not None
 
 
+@pytest.mark.real
 async def test_LR_10_hung_peer_that_accepts_but_never_responds() -> None:
     """The connection sits in the peer's backlog: nothing is queued, and attempts back off."""
     one = Node(
@@ -418,6 +434,7 @@ async def test_LR_10_hung_peer_that_accepts_but_never_responds() -> None:
             await two.receiver.wait(lambda: len(two.receiver.envelopes) == 1)
 
 
+@pytest.mark.real
 async def test_TP_13_both_dial_at_once() -> None:
     """Each direction has its own connections, so each side needs exactly two attempts."""
     async with pair(both_ways=True) as (one, two, _):
@@ -433,6 +450,7 @@ async def test_TP_13_both_dial_at_once() -> None:
         await one.receiver.wait(lambda: len(one.receiver.envelopes) == 1)
 
 
+@pytest.mark.real
 async def test_MB_17_moved_peer_gets_nothing_at_its_old_address() -> None:
     async with pair() as (one, old, nursery):
         new = Node(identity(2))
@@ -448,6 +466,7 @@ async def test_MB_17_moved_peer_gets_nothing_at_its_old_address() -> None:
         assert one.peer(2).attempts == 4
 
 
+@pytest.mark.real
 async def test_same_address_again_changes_nothing() -> None:
     async with pair() as (one, two, _):
         one.transport.set_address(2, two.address)
@@ -455,6 +474,7 @@ async def test_same_address_again_changes_nothing() -> None:
         assert (one.peer(2).connected_lanes, one.peer(2).attempts) == (2, 2)
 
 
+@pytest.mark.real
 async def test_removed_peer_is_disconnected_and_can_be_added_again() -> None:
     async with pair() as (one, two, _):
         one.transport.remove_peer(2)
@@ -464,6 +484,7 @@ async def test_removed_peer_is_disconnected_and_can_be_added_again() -> None:
         await until(lambda: one.peer(2).connected_lanes == 2)
 
 
+@pytest.mark.real
 async def test_own_address_is_not_dialled() -> None:
     one = Node(identity(1))
     one.transport.set_address(1, "127.0.0.1:1")
@@ -472,6 +493,7 @@ async def test_own_address_is_not_dialled() -> None:
         assert list(one.transport.statistics().peers) == [2]
 
 
+@pytest.mark.real
 async def test_transport_serves_once() -> None:
     async with pair() as (one, _two, _):
         with pytest.raises(trio.BusyResourceError):
@@ -484,6 +506,7 @@ def test_SE_1_plaintext_to_a_remote_host_requires_insecure() -> None:
     TcpTransport(TcpTransportConfig(insecure=True)).set_address(2, "192.0.2.1:5001")
 
 
+@pytest.mark.real
 async def test_SE_1_warning_when_listening_on_all_interfaces_without_tls(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -498,6 +521,7 @@ async def test_SE_1_warning_when_listening_on_all_interfaces_without_tls(
     )
 
 
+@pytest.mark.real
 async def test_a_node_listens_with_ipv4_and_ipv6_at_once() -> None:
     node = Node(identity(1), server=RpcServerConfig(bind_addr="*:0", insecure=True))
     with trio.fail_after(5):
@@ -513,6 +537,7 @@ async def test_a_node_listens_with_ipv4_and_ipv6_at_once() -> None:
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("nodelay", [True, False])
 @pytest.mark.parametrize("keepalive", [True, False])
 async def test_socket_options_of_dialled_connections(nodelay: bool, keepalive: bool) -> None:
@@ -537,6 +562,7 @@ async def test_socket_options_of_dialled_connections(nodelay: bool, keepalive: b
             )
 
 
+@pytest.mark.real
 async def test_quick_receive_behaves_like_receive_some_on_close() -> None:
     with trio.fail_after(10):
         async with trio.open_nursery() as nursery:
@@ -556,6 +582,7 @@ async def test_quick_receive_behaves_like_receive_some_on_close() -> None:
             await listener.aclose()
 
 
+@pytest.mark.real
 async def test_dialled_socket_that_dies_at_once_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object, **__: object) -> None:
         raise OSError("gone")
@@ -570,6 +597,7 @@ async def test_dialled_socket_that_dies_at_once_is_closed(monkeypatch: pytest.Mo
             )
 
 
+@pytest.mark.real
 async def test_shutdown_closes_every_socket() -> None:
     """ResourceWarning is an error, so a leaked socket fails the test when it is collected."""
     async with pair(both_ways=True) as (one, two, nursery):
@@ -587,6 +615,7 @@ async def test_shutdown_closes_every_socket() -> None:
 # Snapshots.
 
 
+@pytest.mark.real
 async def test_snapshot_chunks_arrive_in_order_on_a_separate_connection() -> None:
     """The connection closes at the end of the stream, and all data sent before still arrives."""
     two = Node(identity(2), receiver=SnapshotTaker())
@@ -604,6 +633,7 @@ async def test_snapshot_chunks_arrive_in_order_on_a_separate_connection() -> Non
         assert len(two.receiver.connected_peers) == connected, "a stream is no news about its node"
 
 
+@pytest.mark.real
 async def test_slow_snapshot_receiver_blocks_only_the_snapshot_sender() -> None:
     two = Node(identity(2), receiver=SnapshotTaker())
     two.receiver.gate = trio.sleep_forever  # type: ignore[attr-defined]  # it is a SnapshotTaker
@@ -615,6 +645,7 @@ async def test_slow_snapshot_receiver_blocks_only_the_snapshot_sender() -> None:
         await two.receiver.wait(lambda: len(two.receiver.envelopes) == 1)
 
 
+@pytest.mark.real
 async def test_max_connections_per_addr_bounds_snapshot_connections() -> None:
     two = Node(identity(2), receiver=SnapshotTaker())
     two.receiver.gate = trio.sleep_forever  # type: ignore[attr-defined]  # it is a SnapshotTaker
@@ -627,6 +658,7 @@ async def test_max_connections_per_addr_bounds_snapshot_connections() -> None:
         assert two.server.statistics().connections == 4
 
 
+@pytest.mark.real
 async def test_stalled_snapshot_fails_with_write_timeout() -> None:
     two = Node(identity(2), receiver=SnapshotTaker())
     two.receiver.gate = trio.sleep_forever  # type: ignore[attr-defined]  # it is a SnapshotTaker
@@ -640,6 +672,7 @@ async def test_stalled_snapshot_fails_with_write_timeout() -> None:
         assert caught.value.kind == "write-timeout"
 
 
+@pytest.mark.real
 async def test_snapshot_stream_is_broken_after_a_cancelled_chunk() -> None:
     """The receiver could not parse further data, and the sender would never find out."""
     taker, gate = SnapshotTaker(), trio.Event()
@@ -657,6 +690,7 @@ async def test_snapshot_stream_is_broken_after_a_cancelled_chunk() -> None:
         await until(lambda: two.server.statistics().connections == 2)
 
 
+@pytest.mark.real
 async def test_snapshot_to_a_peer_that_moves_fails_with_moved() -> None:
     two = Node(identity(2), receiver=SnapshotTaker())
     two.receiver.gate = trio.sleep_forever  # type: ignore[attr-defined]  # it is a SnapshotTaker
@@ -675,6 +709,7 @@ async def test_snapshot_to_a_peer_that_moves_fails_with_moved() -> None:
         await until(lambda: kinds == ["moved"])
 
 
+@pytest.mark.real
 async def test_snapshot_to_an_absent_or_unsupporting_peer_fails() -> None:
     async with pair() as (one, _two, _):
         with pytest.raises(TransportError) as caught:
@@ -687,6 +722,7 @@ async def test_snapshot_to_an_absent_or_unsupporting_peer_fails() -> None:
         assert (caught.value.kind, caught.value.peer) == ("away", 3)
 
 
+@pytest.mark.real
 async def test_oversized_snapshot_chunk_fails_with_too_large() -> None:
     async with pair(two=Node(identity(2), receiver=SnapshotTaker())) as (one, _two, _):
         with pytest.raises(TransportError) as caught:
@@ -707,6 +743,7 @@ def test_helper_messages_have_the_connections_source() -> None:
     assert append(1, 2).message.source == Member(1)  # type: ignore[union-attr]  # it is an append
 
 
+@pytest.mark.real
 async def test_verbs_after_the_end_are_harmless() -> None:
     async with pair() as (one, two, _):
         pass
@@ -746,6 +783,7 @@ async def _no_answer(address: Address) -> trio.abc.Stream:
 # DNS.
 
 
+@pytest.mark.real
 async def test_hung_dns_lookup_takes_one_thread_and_blocks_no_other_peer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -770,7 +808,9 @@ async def test_hung_dns_lookup_takes_one_thread_and_blocks_no_other_peer(
             one.transport.set_address(3, "node-3.example:5001")
             await until(lambda: one.peer(3).attempts >= 4)
             assert asked == ["node-3.example"]
-            assert one.peer(3).last_refusal == ("away: the DNS lookup of node-3.example timed out")
+            # A stall can end an attempt by its own timeout, which is due just after the lookup's.
+            refusal = "away: the DNS lookup of node-3.example timed out"
+            await until(lambda: one.peer(3).last_refusal == refusal)
             one.transport.set_address(2, two.address.replace("127.0.0.1", "node-2.example"))
             await until(lambda: one.peer(2).connects == 4 and one.peer(2).connected_lanes == 2)
     finally:
@@ -778,6 +818,7 @@ async def test_hung_dns_lookup_takes_one_thread_and_blocks_no_other_peer(
         answer.set()
 
 
+@pytest.mark.real
 async def test_next_address_of_a_host_name_is_tried_if_one_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -41,8 +41,6 @@ from trioraft.transport import (
 from trioraft.transport._tcp import open_unix, open_unix_listener
 from trioraft.wire import PING, PONG, FrameReader, Hello, decode_welcome, encode_frame, encode_hello
 
-pytestmark = pytest.mark.real
-
 LIMIT = 107 if sys.platform == "linux" else 103
 
 
@@ -72,6 +70,7 @@ def test_address_round_trips() -> None:
     assert RpcServerConfig(bind_addr="unix:/run/a b:5001").address == UnixAddress("/run/a b:5001")
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     "text, why",
     [
@@ -109,6 +108,7 @@ def test_path_too_long_is_an_error_with_the_limit() -> None:
         parse_address("unix:/" + "é" * (LIMIT // 2 + 1))
 
 
+@pytest.mark.real
 async def test_path_limit_matches_the_system_limit(place: Path) -> None:
     """The longest path that is allowed can be listened on."""
     path = f"{place}/".ljust(LIMIT, "x")
@@ -127,6 +127,7 @@ def test_system_without_unix_sockets(monkeypatch: pytest.MonkeyPatch) -> None:
 # Messaging over Unix sockets.
 
 
+@pytest.mark.real
 async def test_messages_and_snapshots_over_a_unix_socket(place: Path) -> None:
     taker = SnapshotTaker()
     async with pair(node(place, 1), node(place, 2, receiver=taker), both_ways=True) as (
@@ -147,6 +148,7 @@ async def test_messages_and_snapshots_over_a_unix_socket(place: Path) -> None:
         await one.receiver.wait(lambda: len(one.receiver.envelopes) == 1)
 
 
+@pytest.mark.real
 async def test_pings_are_answered(place: Path) -> None:
     async with pair(
         node(place, 1, config=TcpTransportConfig(ping_interval=0.02, read_timeout=5)),
@@ -156,11 +158,13 @@ async def test_pings_are_answered(place: Path) -> None:
         assert one.peer(2).connects == 2
 
 
+@pytest.mark.real
 async def test_tcp_on_one_side_and_a_unix_socket_on_the_other(place: Path) -> None:
     async with pair(node(place, 1), Node(identity(2)), both_ways=True) as (_one, two, _):
         await until(lambda: two.peer(1).connected_lanes == 2)
 
 
+@pytest.mark.real
 async def test_custom_open_stream_is_not_used_for_unix_sockets(place: Path) -> None:
     async def fail(address: Address) -> trio.abc.Stream:
         raise AssertionError(address)
@@ -169,6 +173,7 @@ async def test_custom_open_stream_is_not_used_for_unix_sockets(place: Path) -> N
         pass
 
 
+@pytest.mark.real
 async def test_peer_moves_from_tcp_to_a_unix_socket(place: Path) -> None:
     async with pair() as (one, _, nursery):
         moved = node(place, 2)
@@ -179,6 +184,7 @@ async def test_peer_moves_from_tcp_to_a_unix_socket(place: Path) -> None:
         await moved.receiver.wait(lambda: len(moved.receiver.envelopes) == 1)
 
 
+@pytest.mark.real
 async def test_absent_peer_is_named_by_its_path(
     place: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -192,6 +198,7 @@ async def test_absent_peer_is_named_by_its_path(
     )
 
 
+@pytest.mark.real
 async def test_opened_connections_are_logged_with_peer_and_path(
     place: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -203,6 +210,7 @@ async def test_opened_connections_are_logged_with_peer_and_path(
     assert f"the append connection to node 2 is open, at unix:{place}/2" in said
 
 
+@pytest.mark.real
 async def test_reopened_connection_is_logged_again(
     place: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -245,6 +253,7 @@ class Caller:
         return decode_welcome(body).refusal
 
 
+@pytest.mark.real
 async def test_connections_are_counted_by_node(place: Path) -> None:
     here = node(place, 2, limits={"max_connections_per_addr": 3}, receiver=SnapshotTaker())
     with trio.fail_after(15):
@@ -264,6 +273,7 @@ async def test_connections_are_counted_by_node(place: Path) -> None:
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.real
 async def test_unauthenticated_connections_are_bounded_and_the_oldest_is_evicted(
     place: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -291,6 +301,7 @@ async def test_unauthenticated_connections_are_bounded_and_the_oldest_is_evicted
 # The socket file.
 
 
+@pytest.mark.real
 async def test_file_is_owner_only_and_removed_on_clean_shutdown(place: Path) -> None:
     before = os.umask(0)
     try:
@@ -355,6 +366,7 @@ async def test_file_is_not_removed_by_a_forked_child(place: Path) -> None:
     await listener.aclose()
 
 
+@pytest.mark.real
 async def test_live_listener_is_left_alone(place: Path) -> None:
     async with pair(node(place, 1), node(place, 2)) as (one, two, _):
         with pytest.raises(TransportError, match="another process listens there") as caught:
@@ -364,6 +376,7 @@ async def test_live_listener_is_left_alone(place: Path) -> None:
         await two.receiver.wait(lambda: len(two.receiver.envelopes) == 1)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("what", ["file", "directory", "link", "datagram socket"])
 async def test_other_file_types_at_the_path_are_never_removed(place: Path, what: str) -> None:
     path = place / "2"
@@ -393,6 +406,7 @@ async def test_listening_in_a_missing_directory_fails(place: Path) -> None:
     assert caught.value.kind == "bind"
 
 
+@pytest.mark.real
 async def test_file_that_replaced_ours_is_not_removed(place: Path) -> None:
     path = place / "2"
     listener = await open_unix_listener(UnixAddress(str(path)), 1)
@@ -407,6 +421,7 @@ async def test_file_that_replaced_ours_is_not_removed(place: Path) -> None:
     assert path.exists(), "closed a second time, it removes nothing"
 
 
+@pytest.mark.real
 async def test_close_succeeds_if_the_directory_was_removed(place: Path) -> None:
     (place / "d").mkdir()
     listener = await open_unix_listener(UnixAddress(f"{place}/d/2"), 1)
@@ -415,6 +430,7 @@ async def test_close_succeeds_if_the_directory_was_removed(place: Path) -> None:
     await listener.aclose()
 
 
+@pytest.mark.real
 async def test_failed_listener_leaves_no_file(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object) -> None:
         raise PermissionError("no")
@@ -425,6 +441,7 @@ async def test_failed_listener_leaves_no_file(place: Path, monkeypatch: pytest.M
     assert list(place.iterdir()) == []
 
 
+@pytest.mark.real
 async def test_only_one_of_two_concurrent_listeners_replaces_a_stale_file(place: Path) -> None:
     """A bound socket that is not listening yet looks stale, so a directory lock serializes them."""
     import fcntl
@@ -455,6 +472,7 @@ async def test_only_one_of_two_concurrent_listeners_replaces_a_stale_file(place:
     await kept[0].aclose()
 
 
+@pytest.mark.real
 async def test_full_backlog_fails_the_connection_attempt(place: Path) -> None:
     """Linux reports a full backlog in the same way as a connection in progress."""
     listener = await open_unix_listener(UnixAddress(f"{place}/2"), 1)

@@ -9,9 +9,12 @@ from __future__ import annotations
 import gc
 import os
 import random
+import shutil
 import time
+import zlib
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any, cast
 
 import pytest
@@ -19,6 +22,7 @@ import trio
 import trio.testing
 
 from tests.support.plugins.guard import guarded, patched
+from trioraft.manager.admin import _memory
 from trioraft.objects import _leases
 from trioraft.storage import RealDisk
 from trioraft.testing.cluster._world import virtual_clocks, virtual_world
@@ -33,12 +37,13 @@ def is_real(item: pytest.Item) -> bool:
 @contextmanager
 def repeatable(seed: int) -> Iterator[None]:
     """Remove what `virtual_world` leaves to chance, because it is not the library's to change in
-    a user's test: the system's randomness, and the log's own thread.
+    a user's test: the system's randomness, the log's own thread, and the host's free disk space
+    and memory, which decide whether a node reports a problem.
     """
     rng = random.Random(f"{seed}/system")
 
-    def seed_from_run(self: random.Random, a: Any = None) -> None:
-        _REAL_SEED(self, rng.getrandbits(64) if a is None else a)
+    def seed_from_run(self: random.Random, a: Any = None, version: int = 2) -> None:
+        _REAL_SEED(self, rng.getrandbits(64) if a is None else a, version)
 
     async def without_log_thread(self: RealDisk, directory: str, **_: Any) -> RealDisk:
         return self
@@ -49,6 +54,8 @@ def repeatable(seed: int) -> Iterator[None]:
         (os, "urandom", rng.randbytes),
         (random.Random, "seed", seed_from_run),
         (RealDisk, "for_log", without_log_thread),
+        (shutil, "disk_usage", lambda _: shutil._ntuple_diskusage(1 << 40, 0, 1 << 40)),
+        (_memory, "PROC", Path("/nonexistent")),
     ):
         yield
 
@@ -65,10 +72,33 @@ def without_gc() -> Iterator[None]:
             gc.enable()
 
 
+_timelines: list[tuple[trio.testing.MockClock, int]] = []
+"""The clock and the seed of each active `virtual` block."""
+
+
 @contextmanager
 def virtual(seed: int) -> Iterator[None]:
     """Run the block in virtual time, which starts at 0 and passes only by `trio.run`."""
     timeline = trio.testing.MockClock()
+    with (
+        repeatable(seed),
+        virtual_clocks(timeline, seed),
+        patched((trio, "run", _run), (time, "process_time", time.thread_time)),
+    ):
+        _timelines.append((timeline, seed))
+        try:
+            yield
+        finally:
+            _timelines.pop()
+
+
+def _run(*call: Any, clock: trio.testing.MockClock | None = None, **options: Any) -> Any:
+    """Like `trio.run`, but in the innermost `virtual` block if there is one. It is not a closure,
+    because pytest-trio keeps it from one variant of a test to the next.
+    """
+    if not _timelines:
+        return _REAL_RUN(*call, clock=clock, **options)
+    timeline, seed = _timelines[-1]
 
     async def in_world(main: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
         await trio.testing.wait_all_tasks_blocked()  # Trio's own tasks start in a random order
@@ -79,19 +109,11 @@ def virtual(seed: int) -> Iterator[None]:
                 # The next run stands for another program, which starts later.
                 timeline.jump(max(0, trio.current_time() - timeline.current_time()) + 1)
 
-    @without_gc()
-    def run(*call: Any, clock: trio.testing.MockClock | None = None, **options: Any) -> Any:
+    with without_gc():
         if clock is None:
             return _REAL_RUN(in_world, *call, clock=timeline, **options)
         with virtual_clocks(clock, seed):  # the test drives this clock itself
             return _REAL_RUN(*call, clock=clock, **options)
-
-    with (
-        repeatable(seed),
-        virtual_clocks(timeline, seed),
-        patched((trio, "run", run), (time, "process_time", time.thread_time)),
-    ):
-        yield
 
 
 @pytest.fixture(autouse=True)
@@ -116,18 +138,15 @@ def pytest_fixture_setup(
         if fixturedef.argname in item.fixturenames and request.node in item.listchain()
     ):
         return (yield)
-    with virtual(request.config.option.seed), guarded():
+    # With the seed of a test, it would generate the same ids as that test.
+    with virtual(zlib.crc32(fixturedef.argname.encode(), request.config.option.seed)), guarded():
         return (yield)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Make pytest-trio look `trio.run` up when the test runs, and not when it is collected."""
+    """Replace the `trio.run` that pytest-trio has bound to the test when it was collected."""
     if item.get_closest_marker("trio"):
-        item.add_marker(pytest.mark.trio(run=_current_run), append=False)  # the first mark counts
-
-
-def _current_run(*call: Any, **options: Any) -> Any:
-    return trio.run(*call, **options)
+        item.add_marker(pytest.mark.trio(run=_run), append=False)  # the first mark counts
 
 
 def jump(seconds: float) -> None:

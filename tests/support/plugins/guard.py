@@ -133,6 +133,7 @@ _BANS = (
     _ban_setting("autojump_threshold", allowed=(0, math.inf)),
 )
 _BY_ORIGINAL = {id(getattr(owner, name)): new for owner, name, new in _BANS}
+_BY_ORIGINAL |= {id(getattr(time, name)): reader for name, reader in _world._READERS.items()}
 
 
 @contextmanager
@@ -141,7 +142,7 @@ def guarded(*modules: ModuleType) -> Iterator[None]:
     in it swallows the error.
 
     Args:
-        modules: those that may have imported a banned function by its name.
+        modules: those that may have imported a banned function or a clock by its name.
     """
     imported = [
         (module, name, _BY_ORIGINAL[id(value)])

@@ -10,8 +10,9 @@ import secrets
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, is_hypothesis_test, settings
 from hypothesis.internal.conjecture import providers
+from pytest_trio.plugin import TrioFixture
 from trio._core import _run as trio_run
 
 DEFAULT_SEED = 1
@@ -31,6 +32,23 @@ settings.load_profile("trioraft")
 # Hypothesis also draws from the literals of all local modules that are imported, so a test's inputs
 # would depend on which tests ran before it. There is no setting for that.
 providers._get_local_constants = lambda: providers._local_constants
+
+
+class _OrderedSet(dict[Any, None]):
+    add = dict.setdefault
+
+
+def _dependencies_in_order(
+    fixture: TrioFixture, collect: Any = TrioFixture.register_and_collect_dependencies
+) -> list[TrioFixture]:
+    for each in fixture._pytest_kwargs.values():
+        if isinstance(each, TrioFixture) and not each.user_done_events:
+            each.user_done_events = _OrderedSet()
+    return sorted(collect(fixture), key=lambda each: each.name)
+
+
+# pytest-trio starts and ends async fixtures in the order of sets, which follows memory addresses.
+TrioFixture.register_and_collect_dependencies = _dependencies_in_order
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -63,17 +81,18 @@ def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> Non
         terminalreporter.write_line(f"to repeat this run: --seed {config.option.seed}")
 
 
-def pytest_runtest_setup(item: pytest.Item) -> None:
+@pytest.fixture(autouse=True)
+def _seeded_task_order(seed: int) -> None:
     """Seed the order of tasks for the tests that run outside `virtual_world`."""
     trio_run._ALLOW_DETERMINISTIC_SCHEDULING = True
-    trio_run._r.seed(item.config.option.seed)
+    trio_run._r.seed(seed)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     count: int = metafunc.config.getoption("--seeds")
     marks = metafunc.definition.iter_markers("parametrize")
     has_own = any("seed" in str(mark.args[0]) for mark in marks)
-    if count and not has_own:
+    if count and not has_own and not is_hypothesis_test(metafunc.function):
         metafunc.parametrize("seed", range(1, count + 1), indirect=True)
 
 

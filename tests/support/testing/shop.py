@@ -14,7 +14,14 @@ from uuid import UUID, uuid4
 import attrs
 import pydantic
 
-from trioraft import Replicated, command, query
+from trioraft import Replicated, command, query, register_type
+
+register_type(
+    Fraction,
+    tuple[int, int],
+    encode=lambda value: (value.numerator, value.denominator),
+    decode=lambda pair: Fraction(*pair),
+)
 
 
 class State(enum.Enum):
