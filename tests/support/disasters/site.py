@@ -225,10 +225,8 @@ class Site:
 async def open_site(
     path: Path, monkeypatch: pytest.MonkeyPatch, count: int, rng: random.Random
 ) -> AsyncIterator[Site]:
-    """Run `count` nodes in `path`. Nothing crashes the host, so syncs are skipped."""
+    """Run `count` nodes in `path`."""
     monkeypatch.chdir(path)
-    for name in ("fsync", "fdatasync"):
-        monkeypatch.setattr(f"os.{name}", lambda _: None, raising=False)
     with trio.fail_after(1200):
         async with trio.open_nursery() as nursery:
             site = Site(nursery, count, rng)

@@ -54,6 +54,8 @@ def repeatable(seed: int) -> Iterator[None]:
         (os, "urandom", rng.randbytes),
         (random.Random, "seed", seed_from_run),
         (RealDisk, "for_log", without_log_thread),
+        # Nothing crashes the host, and a sync would make the run as slow as its disk.
+        *((os, name, lambda _: None) for name in ("fsync", "fdatasync") if hasattr(os, name)),
         (shutil, "disk_usage", lambda _: shutil._ntuple_diskusage(1 << 40, 0, 1 << 40)),
         (_memory, "PROC", Path("/nonexistent")),
     ):
