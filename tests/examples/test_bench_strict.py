@@ -2,7 +2,10 @@
 
 import json
 
+import pytest
 from benchmarks import cli, strict
+
+pytestmark = pytest.mark.real
 
 
 def test_each_load_has_a_figure(monkeypatch, capsys):
