@@ -89,6 +89,21 @@ async def test_replicas_are_spread_over_zones(seed):
         assert {group.nodes for group in await cluster.list_groups()} == {(1, 3, 4), (2, 3, 4)}
 
 
+async def test_leaders_are_spread_over_nodes(monkeypatch, seed):
+    monkeypatch.setattr("trioraft.manager.placement._leaders.INTERVAL", 5)
+    monkeypatch.setattr("trioraft.manager.placement._leaders._CHECK", 1)
+    config = trioraft.PlacementConfig(objects=[Map], directory=[1, 2, 3], even_leaders=True)
+    async with placing(3, seed=seed, placement=lambda _: config) as nodes:
+        first = nodes.nodes[1]
+        groups = [first.group((await first.up.create_group(name, Map)).id) for name in "xyz"]
+        for group in groups:
+            if (leader := await nodes.leader(group.id)) is not first:
+                await leader.group(group.id).transfer_leadership(1)
+        assert all(group.is_leader for group in groups)
+        while {group.status().leader for group in groups} != {1, 2, 3}:
+            await trio.sleep(1)
+
+
 async def test_calls_apply_once_although_the_leader_crashes(nodes, cluster):
     account, results = await cluster.create_group("ada", Account), []
 
