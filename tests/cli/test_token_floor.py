@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -428,7 +429,8 @@ def test_a_recovery_keeps_batches_and_raises_the_call_number(
     taken = with_partner(tmp_path / "home", [StrictTickets], before)
     recover(tmp_path / "home", "--token-floor", str(floor), "--new-node", f"2={tmp_path}/new")
     taken = alone(tmp_path / "home", after)
-    trio.run(grow)
+    with patch("trioraft.core._replication.history_for", return_value=0):  # they stay there
+        trio.run(grow)
     # The same entries are renumbered a second time, including a leap.
     least = 2**40 + (2**32 if floor == 50 else 0)
     recover(tmp_path / "home", "--token-floor", str(2**40))

@@ -46,7 +46,7 @@ async def test_a_client_has_the_operations_of_a_manager(monkeypatch: pytest.Monk
         assert groups[0].nodes == (1, 2)
         await client.open("a", Jobs).finish()
         async for entry in client.tail("a"):
-            if entry.has_command:
+            if not isinstance(entry, trioraft.Reset) and entry.has_command:  # it has moved
                 assert entry.command.name == "finish"
                 break
 

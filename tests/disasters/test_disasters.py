@@ -20,7 +20,7 @@ import trio
 
 from tests.support.disasters.history import History
 from tests.support.disasters.operator import Operator
-from tests.support.disasters.site import COPY, Site, open_site
+from tests.support.disasters.site import COPY, RELEASE_STEP, Code, Site, open_site
 from tests.support.manager.repair import batches, flip
 from tests.support.replicated.batch_counts import counting_batches
 from trioraft._types import DIRECTORY
@@ -158,6 +158,24 @@ async def corrupt_file(scene: Scene) -> None:
         await site.start([victim])
 
 
+async def deploy_and_move(scene: Scene) -> None:
+    """A changed method body is deployed with clean stops. Then groups grow, and nodes drain."""
+    site, history, rng = scene.site, scene.history, scene.site.rng
+    await site.stop(site.node_ids)
+    site.note("DISASTER: a method body changes without a version")
+    Code.offset += RELEASE_STEP
+    await site.start(site.node_ids)
+    await site.settle()
+    small = [group.name for group in await site.any().list_groups() if group.replicas < 3]
+    lines = [f"resize-group {name} --replicas 3" for name in small if rng.random() < 0.5]
+    for node_id in rng.sample(site.node_ids, 2):
+        lines += [f"rebalance --without {node_id} --wait", "rebalance --wait"]
+    for line in lines:
+        # Without a spare node, a drain reports the replicas that it cannot add.
+        assert (await site.run(line)).code in ({0, 1} if "rebalance" in line else {0})
+    await history.write_all([*history.required])
+
+
 DISASTERS = [
     one_lost_disk,
     *[several_lost_disks, corrupt_file] * 2,
@@ -171,13 +189,16 @@ async def check(scene: Scene) -> None:
     site, history = scene.site, scene.history
     assert site.up.keys() == {*site.node_ids}
     await history.write_all([*history.required])
+    required = {name: [*lines] for name, lines in history.required.items()}
     await site.settle()
     groups = await site.any().list_groups()
     assert {group.name for group in groups} == history.required.keys()
     for group in groups:
         assert len(group.nodes) == min(group.replicas, len(site.node_ids)), group
         for node_id in group.nodes:
-            assert site.up[node_id].get_group(group.id).status().voters == {*group.nodes}, group
+            replica = site.up[node_id].get_group(group.id)
+            assert replica.status().voters == {*group.nodes}, group
+            assert {*required[group.name]} <= {*replica.machine.lines}, (group, node_id)
 
 
 async def test_a_cluster_survives_random_disasters(
@@ -185,6 +206,7 @@ async def test_a_cluster_survives_random_disasters(
 ) -> None:
     rng = random.Random(seed)
     count, disasters = rng.randint(3, 6), rng.choices(DISASTERS, k=rng.randint(2, 3))
+    disasters.insert(rng.randint(0, len(disasters)), deploy_and_move)
     async with open_site(tmp_path, monkeypatch, count, rng) as site, trio.open_nursery() as clients:
         scene = Scene(site, History(site), Operator(site))
         site.note(f"seed {seed}: {count} nodes, {[each.__name__ for each in disasters]}")

@@ -75,9 +75,10 @@ async def test_a_node_replays_its_log_only_after_a_crash(crash):
         async with running_cluster(nodes=1, machine=Till) as cluster:
             node = await cluster.leader()
             await node.group().machine.add(2)
+            applied = node.group().status().applied_index
             await cluster.stop(1, crash=crash)
             await cluster.start(1)
-            assert (node.group().status().snapshot.index == 0) == crash
+            assert (node.group().status().snapshot.index < applied) == crash
             assert await node.group().machine.add(1) == 3
 
 

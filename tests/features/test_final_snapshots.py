@@ -1,6 +1,7 @@
 """A clean stop snapshots the groups of users' classes that have commands to replay."""
 
 import threading
+from contextlib import asynccontextmanager
 from unittest.mock import patch
 
 import attrs
@@ -24,6 +25,22 @@ def saved(cluster, node_id=1):
     return [event.group_id for event in cluster.nodes[node_id].events.of(SnapshotSaved)]
 
 
+async def forget_first_snapshots(cluster):
+    """Wait for the snapshots that the groups of a user's class take when they are created."""
+    if cluster.machine.__name__ in {"Account", "Strict"}:
+        for each in cluster.running():
+            for group in map(each.group, cluster.group_ids):
+                await eventually(lambda group=group: group.status().snapshot.index > 0)
+            each.events.seen.clear()
+
+
+@asynccontextmanager
+async def used_cluster(**options):
+    async with running_cluster(**options) as cluster:
+        await forget_first_snapshots(cluster)
+        yield cluster
+
+
 async def attempt(call, *arguments):
     with pytest.raises(trioraft.RaftError):
         await call(*arguments)
@@ -34,7 +51,7 @@ async def attempt(call, *arguments):
 async def test_a_deploy_replays_nothing(stop, in_thread):
     code = Code()
     kind = account_class(code, in_thread=in_thread)
-    async with running_cluster(machine=kind, nodes=1, groups=2) as cluster:
+    async with used_cluster(machine=kind, nodes=1, groups=2) as cluster:
         await account(cluster).receive(900)
         await stop(cluster, 1)
         assert saved(cluster) == [1]
@@ -48,7 +65,7 @@ async def test_a_deploy_replays_nothing(stop, in_thread):
 
 
 async def test_the_previous_snapshot_is_removed():
-    async with running_cluster(machine=account_class(Code()), nodes=1) as cluster:
+    async with used_cluster(machine=account_class(Code()), nodes=1) as cluster:
         for _ in range(3):
             await account(cluster).receive(1)
             await cluster.quit(1)
@@ -59,7 +76,7 @@ async def test_the_previous_snapshot_is_removed():
 
 async def test_followers_first_learn_what_is_committed():
     code = Code()
-    async with running_cluster(machine=account_class(code)) as cluster:
+    async with used_cluster(machine=account_class(code)) as cluster:
         leader = await cluster.leader()
         await leader.machines[1].receive(1)
         await trio.sleep(1)
@@ -75,7 +92,7 @@ async def test_followers_first_learn_what_is_committed():
 
 
 async def test_a_state_machine_is_snapshotted_after_commands_only():
-    async with running_cluster(nodes=1, groups=2) as cluster:
+    async with used_cluster(nodes=1, groups=2) as cluster:
         await cluster.leader(2)
         await cluster.nodes[1].group().propose("a")
         for expected in ([1], []):
@@ -104,7 +121,7 @@ class Stored(Journal):
     ],
 )
 async def test_other_groups_are_left_alone(kind, use):
-    async with running_cluster(machine=kind, nodes=1) as cluster:
+    async with used_cluster(machine=kind, nodes=1) as cluster:
         await use((await cluster.leader()).group())
         await cluster.quit(1)
         assert saved(cluster) == []
@@ -112,7 +129,7 @@ async def test_other_groups_are_left_alone(kind, use):
 
 async def test_the_log_is_compacted_as_usual():
     kind, config = account_class(Code()), GroupConfig(keep_entries=5)
-    async with running_cluster(machine=kind, nodes=1, group_config=config) as cluster:
+    async with used_cluster(machine=kind, nodes=1, group_config=config) as cluster:
         for _ in range(20):
             await account(cluster).receive(1)
         await cluster.quit(1)
@@ -127,9 +144,7 @@ async def test_a_failed_replica_is_not_snapshotted(in_thread):
         raise MemoryError
 
     code = Code(hooks={900: fail})
-    async with running_cluster(
-        machine=account_class(code, in_thread=in_thread), nodes=1
-    ) as cluster:
+    async with used_cluster(machine=account_class(code, in_thread=in_thread), nodes=1) as cluster:
         await account(cluster).receive(100)
         await attempt(account(cluster).receive, 900)
         assert any(failures(cluster))
@@ -138,7 +153,7 @@ async def test_a_failed_replica_is_not_snapshotted(in_thread):
 
 
 async def test_a_diverged_replica_is_not_snapshotted():
-    async with running_cluster(machine=account_class(Code()), nodes=1) as cluster:
+    async with used_cluster(machine=account_class(Code()), nodes=1) as cluster:
         await account(cluster).receive(100)
         driver_of(cluster.nodes[1].group()).applier.halt(trioraft.NotLeaderError(None, "diverged"))
         await cluster.quit(1)
@@ -156,6 +171,7 @@ async def test_ctrl_c_in_a_command_takes_no_snapshot(nodes):
         async with trio.open_nursery() as nursery:
             cluster._nursery = nursery
             await cluster.start()
+            await forget_first_snapshots(cluster)
             leader = await cluster.leader()
             await leader.machines[1].receive(100)
             await leader.machines[1].receive(900)
@@ -175,7 +191,7 @@ async def test_a_command_that_is_in_its_thread_when_the_group_stops(ending):
             raise MemoryError
 
     gate, code = Gate(), Code(hooks={900: hook})
-    async with running_cluster(machine=account_class(code, in_thread=True), nodes=1) as cluster:
+    async with used_cluster(machine=account_class(code, in_thread=True), nodes=1) as cluster:
         await account(cluster).receive(100)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(attempt, account(cluster).receive, 900)
@@ -200,7 +216,7 @@ async def test_a_long_walk_that_ends_after_the_group_stops():
             code.hooks.get(amounts[0][0], bool)()
             self.balance += len(amounts)
 
-    async with running_cluster(machine=Strict, nodes=1) as cluster:
+    async with used_cluster(machine=Strict, nodes=1) as cluster:
         await account(cluster).receive(100)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(attempt, account(cluster).receive_all, [[900]] * 50_000)
@@ -217,7 +233,7 @@ async def test_a_long_walk_that_ends_after_the_group_stops():
 async def test_the_groups_with_the_most_to_replay_go_first(caplog):
     config = MultiRaftConfig(shutdown_timeout=1, snapshot_threads=1)
     kind = account_class(Code())
-    async with running_cluster(machine=kind, nodes=1, groups=10, config=config) as cluster:
+    async with used_cluster(machine=kind, nodes=1, groups=10, config=config) as cluster:
         for group_id in cluster.group_ids:
             for _ in range(group_id):
                 await account(cluster, group_id=group_id).receive(1)
@@ -245,7 +261,7 @@ async def test_a_hung_disk_does_not_hold_the_stop(tmp_path, monkeypatch):
     config = MultiRaftConfig(shutdown_timeout=1)
     try:
         async with trioraft.open_manager(**node(tmp_path, storage=storage, config=config)) as up:
-            await (await up.add_group(1, Tally(), members={1})).machine.add()
+            await (await up.add_group(1, Journal(), members={1})).propose("a")
             monkeypatch.setattr(_disk, "_make_directory", hang)
         assert reached.is_set()
         assert not returned.is_set()
@@ -254,7 +270,7 @@ async def test_a_hung_disk_does_not_hold_the_stop(tmp_path, monkeypatch):
 
 
 async def test_a_failing_snapshot_affects_only_its_group():
-    async with running_cluster(machine=account_class(Code()), nodes=1, groups=2) as cluster:
+    async with used_cluster(machine=account_class(Code()), nodes=1, groups=2) as cluster:
         for group_id in cluster.group_ids:
             await account(cluster, group_id=group_id).receive(1)
         account(cluster).balance = object()
@@ -277,7 +293,7 @@ async def test_a_command_that_hangs_in_its_thread_prevents_the_snapshot():
     kind = account_class(Code(hooks={900: hang}), in_thread=True)
     config = MultiRaftConfig(heartbeat_interval=0.02, election_timeout=0.2, shutdown_timeout=0.3)
     try:
-        async with running_cluster(machine=kind, nodes=1, config=config) as cluster:
+        async with used_cluster(machine=kind, nodes=1, config=config) as cluster:
             await account(cluster).receive(100)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(attempt, account(cluster).receive, 900)

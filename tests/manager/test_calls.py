@@ -439,7 +439,8 @@ async def test_a_replica_gets_a_snapshot_while_its_caller_waits(
                 cluster.network.heal_all()
             assert places == [2]
             assert await cluster.settle() == ["before", "once", *range(60)]
-            assert node.events.of(trioraft.SnapshotSaved)[0].received
+            saved = node.events.of(trioraft.SnapshotSaved)
+            assert [each.received for each in saved[:2]] == [False, True]
 
 
 class NewerTally(Tally):

@@ -36,6 +36,10 @@ async def accounts(*, in_thread=False, nodes=1, **options):
     kind = account_class(code, in_thread=in_thread)
     async with running_cluster(machine=kind, nodes=nodes, **options) as cluster:
         with trio.fail_after(600):
+            # The first snapshot must not include a payment that a test wants to have replayed.
+            await eventually(
+                lambda: all(each.group().status().snapshot.index for each in cluster.running())
+            )
             yield cluster, code
 
 

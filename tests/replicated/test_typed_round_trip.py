@@ -21,6 +21,7 @@ from hypothesis import HealthCheck, Phase, example, given, settings, strategies 
 
 import trioraft
 from tests.support.cli.kit import run
+from tests.support.manager.cluster import eventually
 from tests.support.replicated.typed_values import annotated_values, assert_same
 from tests.support.testing.shop import Coupon, Delivery, Order, State, an_order
 from trioraft import GroupConfig, Replicated, command, query
@@ -94,14 +95,16 @@ async def fill_and_back_up(kind: Any, values: list[Any], file: Path) -> Any:
             return digest_of(map(cluster.on, NODES), values, copies)
 
         await cluster.settle()
+        groups = [cluster._nodes[each].manager.get_group(1) for each in NODES]
+        await eventually(lambda: all(each.status().snapshot.index for each in groups))
         follower = cluster.leader % 3 + 1
         for caller in cluster.on(cluster.leader), cluster.on(follower), cluster.object:
             await put_all(caller, values)
         await cluster.settle()
         applied = digest(3)
 
-        await restart_all(cluster)  # from the log alone
-        assert not cluster.reached["snapshots taken"]
+        await restart_all(cluster)  # from the initial state and the log
+        assert cluster.reached["snapshots taken"] == 3
         assert digest(3) == applied
 
         await cluster.crash(3)

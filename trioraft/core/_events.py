@@ -91,8 +91,8 @@ class LoadEntries:
 
 @attrs.frozen
 class SendSnapshot:
-    """A request to stream the snapshot to a member that needs compacted entries or has diverged
-    (`StateWanted`). Completed by one `SnapshotSent`.
+    """A request to stream the snapshot to a member that is new, needs compacted entries or has
+    diverged (`StateWanted`). Completed by one `SnapshotSent`.
     """
 
     target: Member
@@ -100,6 +100,8 @@ class SendSnapshot:
     """The leader's term, which every chunk of the stream carries."""
     at: EntryId
     """This replica's latest snapshot. If a newer one is taken meanwhile, it may be sent instead."""
+    covers: Index = 0
+    """For a new replica: first take a snapshot that includes this index, unless `at` does."""
 
 
 @attrs.frozen
@@ -328,6 +330,8 @@ class SnapshotSent:
     """True if the target received the whole snapshot; it then sends its own response. False if the
     transfer ended early for any reason.
     """
+    is_unavailable: bool = False
+    """There is no snapshot for a new replica, and none can be taken, so it gets the log."""
 
 
 @attrs.define

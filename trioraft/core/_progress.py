@@ -8,7 +8,8 @@ state          what the leader assumes                 what it may send
 ``PROBE``      the point where the logs match is       one append at a time
                unknown
 ``REPLICATE``  the logs match up to ``next - 1``       pipelined appends, limited by the window
-``SNAPSHOT``   the member needs compacted entries      no appends until the transfer ends
+``SNAPSHOT``   the member is new, or needs compacted   no appends until the transfer ends
+               entries
 =============  ======================================  =============================================
 
 Groups have no periodic heartbeat. Instead, the leader expects a member to acknowledge every entry,
@@ -187,6 +188,10 @@ class Progress:
     """
     streams_failed: int = 0
     """The number of consecutive failed snapshot transfers."""
+    may_replay: bool = False
+    """The member has received a snapshot, or there is none to send, so it gets the log even if it
+    is new.
+    """
     holds_log: bool = False
     """Compaction keeps the entries after the snapshot sent to this member until it has caught up.
     """
@@ -466,11 +471,17 @@ class Progress:
         requested one. Its response is still outstanding.
         """
         if self.state is ProgressState.SNAPSHOT:
-            self.is_streaming = False
+            self.is_streaming, self.may_replay = False, True
             self.streams_failed = 0
             self.pending_snapshot = max(self.pending_snapshot, index)
             self.next = self.pending_snapshot + 1
             self._start_retry_timer(now)
+
+    def snapshot_unavailable(self) -> None:
+        """Send a new member the log after all."""
+        self.may_replay, self.holds_log = True, False
+        if self.state is ProgressState.SNAPSHOT:
+            self._enter(ProgressState.PROBE, self.match + 1)
 
     def snapshot_failed(self, now: Millis) -> None:
         """Record a failed transfer, and probe from `match` again with exponential backoff."""

@@ -279,7 +279,7 @@ class Replica:
         *("has_stood_back", "is_astray", "is_steady", "led_term", "liveness", "loading", "log"),
         *("me", "memory_bytes_max", "messages", "mismatches", "now", "ready", "refused"),
         *("refused_rounds", "relieved_at", "rounds", "snapshot", "state", "streams", "timing"),
-        *("told_state", "was_told_removed"),
+        *("snapshots_first", "told_state", "was_told_removed"),
     )
 
     def __init__(
@@ -298,6 +298,7 @@ class Replica:
         awaits_number: bool = False,
         bound_until: Millis = LONG_AGO,
         clock: WallClock | None = None,
+        snapshots_first: bool = False,
     ) -> None:
         """
         Args:
@@ -315,11 +316,13 @@ class Replica:
                 local node is live unless its entry says otherwise.
             random: the node's random number generator, shared by all its groups.
             clock: the node's wall clock. If None, `now` is taken to be Unix time.
+            snapshots_first: as the leader, start new replicas from a snapshot, even if the log is
+                complete (`_snapshots`).
 
         Raises:
             InvariantError: the persisted state is inconsistent.
         """
-        self.awaits_number = awaits_number
+        self.awaits_number, self.snapshots_first = awaits_number, snapshots_first
         self.was_told_removed = False
         self.config, self.timing = config, timing
         self.log = open_log(configuration, durable, applied)

@@ -43,7 +43,7 @@ from ._progress import Progress, ProgressState, attach, send_commit
 from ._reads import check_round, on_round_reply, want_round
 from ._replica import Replica
 from ._roles import Leader, RoleState, become_follower
-from ._snapshots import send_snapshot
+from ._snapshots import history_for, send_snapshot
 
 LogSlice: TypeAlias = tuple[EntryId, tuple[Entry, ...], int]
 """The position before a slice of the log, its entries, and their payload size."""
@@ -117,8 +117,9 @@ def send_appends(replica: Replica, state: Leader, now: Millis) -> None:
     for progress in state.members.values():
         while progress.next <= log.last_index and not progress.is_paused:
             first = progress.next
-            if first <= log.evicted_index:
-                _fetch(replica, progress, now)
+            history = 0 if progress.match else history_for(replica, state, progress)
+            if first <= log.evicted_index or first <= history:
+                _fetch(replica, progress, history, now)
                 break
             cut = cuts.get(first)
             if cut is None:
@@ -140,16 +141,16 @@ def _before(log: Log, first: Index) -> EntryId:
     return EntryId(log.outline.at(first - 1), first - 1)
 
 
-def _fetch(replica: Replica, progress: Progress, now: Millis) -> None:
+def _fetch(replica: Replica, progress: Progress, history: Index, now: Millis) -> None:
     """Load the evicted entries that a member needs next, or send a snapshot if they have been
-    compacted.
+    compacted or are within `history` (see `history_for`).
     """
     if not progress.is_live(now):
         return
     log, config, node_id = replica.log, replica.config, progress.member.node_id
-    if progress.next <= log.start.index:
+    if progress.next <= max(log.start.index, history):
         if progress.has_answered:
-            send_snapshot(replica, progress)
+            send_snapshot(replica, progress, history)
         else:
             # A joining or rejoining replica learns its number from a message, not from a snapshot
             # transfer. It may also have more entries than this leader assumes.

@@ -8,12 +8,15 @@ another snapshot as soon as it had restored this one.
 During the transfer, the leader neither sends nor retransmits anything else to that follower,
 because the end of the transfer is always reported (`SnapshotSent`). There is at most one transfer
 per node, even across changes of role.
+
+With `Replica.snapshots_first`, a new replica gets a snapshot even if the log is complete. The code
+that first applied the old entries may have changed since, so a replay could give another state.
 """
 
 from __future__ import annotations
 
 from .._errors import InvariantError
-from .._types import Millis
+from .._types import Index, Millis
 from ._events import Compaction, SendSnapshot, SnapshotSent, SnapshotTaken, StateWanted
 from ._following import follow
 from ._messages import AppendEntriesReply, InstallSnapshot
@@ -77,20 +80,36 @@ def compact(replica: Replica, at_least: int = 0) -> None:
 # Sending snapshots
 
 
-def send_snapshot(replica: Replica, progress: Progress) -> None:
-    """Start sending the latest snapshot to a follower whose next entry has been compacted.
+def history_for(replica: Replica, state: Leader, progress: Progress) -> Index:
+    """Return the last index that a member must get in a snapshot, or 0 unless it is new.
+
+    A member is new if its log is empty, or ends before the entry that added it. The snapshot covers
+    that entry, and all that were logged before this leader was elected, and so before it started.
+    """
+    joined, log = progress.member.replica.index, replica.log
+    if progress.may_replay or progress.next > max(joined, 1) or not replica.snapshots_first:
+        return 0
+    # NB: committing an entry may take this very member's acknowledgement, unless it is a learner.
+    is_learner = progress.member.node_id in replica.configuration.learners
+    return min(
+        max(joined, state.inherited_index), log.last_index if is_learner else log.commit_index
+    )
+
+
+def send_snapshot(replica: Replica, progress: Progress, covers: Index = 0) -> None:
+    """Start sending a snapshot to a follower that is new, or whose next entry has been compacted.
 
     Does nothing if a transfer to that node is still running; `on_snapshot_sent` then triggers
     another attempt.
     """
     if progress.member.node_id not in replica.streams:
-        progress.snapshot_started(replica.snapshot.index)
-        _start_stream(replica, progress)
+        progress.snapshot_started(max(replica.snapshot.index, covers))
+        _start_stream(replica, progress, covers)
 
 
-def _start_stream(replica: Replica, progress: Progress) -> None:
+def _start_stream(replica: Replica, progress: Progress, covers: Index = 0) -> None:
     replica.streams += (progress.member.node_id,)
-    request = SendSnapshot(progress.member, replica.term, replica.snapshot)
+    request = SendSnapshot(progress.member, replica.term, replica.snapshot, covers)
     replica.ready.send_snapshots += (request,)
 
 
@@ -120,9 +139,12 @@ def on_snapshot_sent(replica: Replica, state: RoleState, event: SnapshotSent, no
         if progress is not None:
             progress.snapshot_arrived(event.at.index, now)
         return
-    if progress is not None:
+    if progress is not None and event.is_unavailable:
+        progress.snapshot_unavailable()
+    elif progress is not None:
         progress.snapshot_failed(now)
-    compact(replica)
+    if replica.snapshot.index:
+        compact(replica)
 
 
 # Installing a snapshot

@@ -96,7 +96,7 @@ class Applier:
             "_waiting",
         ),
         *("applied_bytes", "applied_index", "closed_error", "halted", "is_restoring", "level"),
-        *("_replay_to", "call_bytes", "extra_calls", "runner"),
+        *("replay_to", "call_bytes", "extra_calls", "runner"),
         *("parking", "queries", "queue", "run_query", "threads", "uses", "views", "walk"),
     )
 
@@ -162,7 +162,7 @@ class Applier:
         """The payload bytes applied in this process."""
         self.extra_calls = 0
         """By how many the applied calls exceed their entries. A replay does not count."""
-        self._replay_to: Index = 0
+        self.replay_to: Index = 0
         self.uses = 0
         """Counts commands, queries and restores. The state cannot change while this does not."""
 
@@ -170,7 +170,7 @@ class Applier:
         """Set the initial state: everything up to `applied`, once `snapshot` is restored. The log
         ends at `last`.
         """
-        self._replay_to = last
+        self.replay_to = last
         if snapshot is None:
             self.applied_index = applied
             if applied and self._object is not None:
@@ -630,7 +630,7 @@ class Applier:
         index = entry.index
         if type(result) is dict and self._object is not None:  # of a batch
             self.applied_bytes += max(len(entry.payload), len(result) * self.call_bytes)
-            if result and index > self._replay_to:
+            if result and index > self.replay_to:
                 self.extra_calls += len(result) - 1
                 if self._proposals.waiting:  # this node has counted the entry as one proposal
                     self._host.counters.proposals += len(result) - 1

@@ -28,6 +28,7 @@ from ._leadership import Leadership, RequestTimeouts
 from ._nursery import Nursery
 from ._object import hosted_object
 from ._pending import PendingWatch
+from ._replay import runs_user_code
 from ._requests import Requests
 from ._retries import Retries
 from ._startup import find_start
@@ -93,6 +94,7 @@ class Components:
             liveness=host.liveness,
             clock=host.wall_clock,
             now=host.now(),
+            snapshots_first=runs_user_code(machine),
         )
         self.core: Final = core
         shared = self._shared
@@ -146,7 +148,7 @@ class Components:
     @property
     def sender(self) -> SnapshotSender:
         if self._sender is None:
-            self._sender = SnapshotSender(self._shared, on_unreadable=self.taker.distrust)
+            self._sender = SnapshotSender(self._shared, self.taker)
         return self._sender
 
     @property

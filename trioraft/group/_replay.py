@@ -27,12 +27,15 @@ if TYPE_CHECKING:
     from ..storage import ReplayFile, Run
 
 
+def runs_user_code(machine: StateMachine) -> bool:
+    """Whether entries are applied by code that a deploy can change."""
+    return not type(machine).__module__.startswith("trioraft.")
+
+
 def replays_user_code(machine: StateMachine) -> bool:
     """Whether a restart rebuilds the state with code that a deploy can change."""
-    return not (
-        type(machine).__module__.startswith("trioraft.")
-        or defines(machine, "store_state")
-        or defines(machine, "stored_index")
+    return runs_user_code(machine) and not (
+        defines(machine, "store_state") or defines(machine, "stored_index")
     )
 
 

@@ -8,7 +8,7 @@ from collections.abc import Collection
 import trio
 
 import trioraft
-from tests.support.disasters.site import Journal, Site, StrictJournal, address_of
+from tests.support.disasters.site import RELEASE_STEP, Journal, Site, StrictJournal, address_of
 
 _NOT_STRICT = "c"
 """The name of the one group that takes no batches."""
@@ -66,9 +66,10 @@ class History:
         if self.required.get(name) is not required:
             return  # a disaster has struck meanwhile
         assert not (lost := {*before}.difference(found)), f"{name} has lost the lines {lost}"
-        assert len({*found}) == len(found), f"{name} has a line twice: {found}"
-        assert {self._sent[each] for each in found} == {name}, f"{name} has foreign lines: {found}"
-        required[line] = trio.current_time()
+        lines = [each % RELEASE_STEP for each in found]
+        assert len({*lines}) == len(lines), f"{name} has a line twice: {found}"
+        assert {self._sent[each] for each in lines} == {name}, f"{name} has foreign lines: {found}"
+        required[found[lines.index(line)]] = trio.current_time()
 
     async def write_all(self, names: Collection[str]) -> None:
         for name in names:

@@ -24,6 +24,13 @@ from trioraft.cli._output import CommandError
 
 CALM = trioraft.MultiRaftConfig(heartbeat_interval=0.5, election_timeout=2.5, forward_timeout=5)
 COPY = 100
+RELEASE_STEP = 1_000_000
+
+
+class Code:
+    """What a deploy changes in `Journal.add`. A replay with other code stores other lines."""
+
+    offset = 0
 
 
 class Journal(trioraft.Replicated):
@@ -32,7 +39,7 @@ class Journal(trioraft.Replicated):
 
     @trioraft.command
     def add(self, line: int) -> list[int]:
-        self.lines.append(line)
+        self.lines.append(line + Code.offset)
         return list(self.lines)
 
 
@@ -227,6 +234,7 @@ async def open_site(
 ) -> AsyncIterator[Site]:
     """Run `count` nodes in `path`."""
     monkeypatch.chdir(path)
+    monkeypatch.setattr(Code, "offset", 0)
     with trio.fail_after(1200):
         async with trio.open_nursery() as nursery:
             site = Site(nursery, count, rng)

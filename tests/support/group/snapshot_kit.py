@@ -304,7 +304,7 @@ class End:
         )
         log = SimpleNamespace(snapshots=self.files)
         parts = shared(KEY, core=self.core, log=log, inbox=self.inbox, host=host, tasks=self)
-        self.sender = SnapshotSender(parts, on_unreadable=lambda at: None)
+        self.sender = SnapshotSender(parts, SimpleNamespace(distrust=lambda at: None))
         self.receiver = SnapshotReceiver(parts)
         self.nursery: trio.Nursery
         self._scope = trio.CancelScope()

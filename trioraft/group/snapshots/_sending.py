@@ -1,4 +1,4 @@
-"""Sends snapshots to members that need entries which have been compacted.
+"""Sends snapshots to members that are new, or need entries which have been compacted.
 
 Each target has one transfer (`OutboundStream`) in its own task. A transfer consists of attempts,
 each on a new connection:
@@ -20,19 +20,19 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 import trio
 
-from ..._errors import CorruptSnapshotError, StorageError, TransportError
-from ..._types import EntryId, Member, Term
+from ..._errors import CorruptSnapshotError, RaftError, SnapshotError, StorageError, TransportError
+from ..._types import EntryId, Index, Member, Term
 from ...core import Role, SendSnapshot, SnapshotSent
 from ...observe import SnapshotFailed
 from ...wire import SnapshotAnswer, SnapshotPiece, SnapshotReply
 from .._context import Shared
 from .._host import SendSnapshotPiece
-from ._restoring import read_manifest_of
+from ._restoring import defines, read_manifest_of
+from ._taking import SnapshotTaker
 
 if TYPE_CHECKING:
     from ...storage import SnapshotReader
@@ -305,19 +305,14 @@ _DOUBLINGS_MAX: Final = 6
 class SnapshotSender:
     """Sends the snapshots of one group."""
 
-    def __init__(self, shared: Shared, on_unreadable: Callable[[EntryId], None]) -> None:
-        """
-        Args:
-            on_unreadable: called with the id of a local snapshot that is missing or corrupt.
-        """
-        self._shared = shared
+    def __init__(self, shared: Shared, taker: SnapshotTaker) -> None:
+        self._shared, self._taker = shared, taker
         self._key, self._core = shared.key, shared.core
         self._host, self._inbox = shared.host, shared.inbox
         self._streams: dict[Member, OutboundStream] = {}
         self._failures: dict[Member, int] = {}
         """The number of consecutive transfers to each member that failed with a persistent error.
         """
-        self._on_unreadable = on_unreadable
 
     def send(self, request: SendSnapshot) -> None:
         """Start sending the latest snapshot to a member. Exactly one `SnapshotSent` follows, even
@@ -326,7 +321,7 @@ class SnapshotSender:
         The core requests at most one transfer per node at a time.
         """
         stream = self._streams[request.target] = OutboundStream(self._shared, request)
-        self._shared.tasks.start_soon(self._run, stream, name="send snapshot")
+        self._shared.tasks.start_soon(self._run, stream, request.covers, name="send snapshot")
 
     def replied(self, reply: SnapshotReply) -> None:
         """Pass a member's response to its transfer, or drop it if that has ended."""
@@ -334,13 +329,44 @@ class SnapshotSender:
         if stream is not None and reply.target == self._core.me:
             stream.hear(reply)
 
-    async def _run(self, stream: OutboundStream) -> None:
-        arrived = False
+    async def _run(self, stream: OutboundStream, covers: Index) -> None:
+        arrived = is_unavailable = False
         try:
-            arrived = await self._try(stream)
+            is_unavailable = covers > 0 and not await self._provide(stream, covers)
+            arrived = not is_unavailable and await self._try(stream)
+        except RaftError:
+            pass  # this replica has stopped, has diverged or was removed
         finally:
             self._streams.pop(stream.target, None)
-            self._inbox.put_completion(SnapshotSent(stream.target, stream.at, arrived))
+            self._inbox.put_completion(
+                SnapshotSent(stream.target, stream.at, arrived, is_unavailable)
+            )
+
+    async def _provide(self, stream: OutboundStream, index: Index) -> bool:
+        """Take a snapshot that includes `index` for a new replica, or else settle for an older one.
+        Return False if there is none.
+        """
+        machine = self._shared.machine
+        if not (defines(machine, "snapshot") and defines(machine, "restore")):
+            self._warn(stream, f"{type(machine).__name__} lacks snapshot() or restore()")
+            return False
+        try:
+            while stream.is_wanted:
+                with trio.move_on_after(self._host.snapshot_traffic.reply_timeout):
+                    await self._taker.cover(index)
+                    break
+        except SnapshotError as error:
+            self._warn(stream, str(error))
+            return self._taker.has_snapshot
+        return True
+
+    def _warn(self, stream: OutboundStream, cause: str) -> None:
+        self._host.announcer.warn(
+            f"new replica of {type(self._shared.machine).__name__}",
+            "group %d: the new replica on node %d replays old commands, and gets another state if"
+            " their code has changed: %s",
+            *(self._key.group_id, stream.target.node_id, cause),
+        )
 
     async def _try(self, stream: OutboundStream) -> bool:
         """Run the transfer, report any failure, and return whether the snapshot arrived."""
@@ -354,7 +380,7 @@ class SnapshotSender:
         except Exception as error:  # noqa: BLE001  # an error affects only this transfer
             self._announce(target, error)
             if isinstance(error, StorageError):
-                self._on_unreadable(stream.at)
+                self._taker.distrust(stream.at)
             if not isinstance(error, TransportError) or error.kind in (REFUSED, SILENT):
                 await self._pause(stream)
             return False

@@ -48,6 +48,7 @@ from ...wire import (
 )
 from .._context import Shared
 from .._object import hosted_object
+from .._replay import replays_user_code, runs_user_code
 from ._restoring import (
     GilYielder,
     as_exception,
@@ -291,7 +292,7 @@ class SnapshotTaker:
         self.due_bytes = 0
         """`work` must be called when `Applier.applied_bytes` reaches this."""
         self._is_running = False
-        self._is_distrusted = False
+        self._is_distrusted = self._is_hanging = False
         self._stopped: Exception | None = None
         self._failures = 0
         self._patience = shared.host.apply_threads.patience
@@ -321,7 +322,26 @@ class SnapshotTaker:
 
         *Cancellation:* the snapshot is still taken.
         """
-        index = self._applier.applied_index
+        return await self._take(self._applier.applied_index)
+
+    @property
+    def has_snapshot(self) -> bool:
+        """Whether the core knows of a snapshot that is not known to be unreadable."""
+        return self._core.snapshot.index > 0 and not self._is_distrusted
+
+    async def cover(self, index: Index) -> None:
+        """Wait until the core knows of a snapshot that includes `index`, taking one if necessary.
+
+        Raises:
+            SnapshotError: as for `take`, or the snapshot in progress hangs.
+        """
+        while not self.has_snapshot or self._core.snapshot.index < index:
+            if self._is_hanging:
+                raise SnapshotError(f"snapshot() has hung for over {HANGING_SECONDS:g} s")
+            await self._applier.wait_applied(index)
+            await self._take(index)
+
+    async def _take(self, index: Index) -> EntryId:
         if (
             self._stopped is not None
             or not self._is_supported
@@ -329,7 +349,7 @@ class SnapshotTaker:
         ):
             await trio.lowlevel.checkpoint()
             return self._answer_at_once()
-        self._wanted = index
+        self._wanted = max(self._wanted, index)
         if self._asked is not None:
             self._asked.set()
         self.has_work = True
@@ -378,16 +398,24 @@ class SnapshotTaker:
         size = max(config.snapshot_bytes, weight)
         self.due_index, self.due_bytes = self._last.index + entries, self._bytes_then + size
         self._applier.call_bytes = size // entries  # a batched call counts like an entry
-        if not self._last.index and self._has_settings():
-            self.due_bytes = 1
+        if not self._last.index and self._may_start_otherwise():
+            # A replay may yet show that the code has changed, and its state must not be saved then.
+            if self._applier.applied_index < self._applier.replay_to:
+                self.due_index = min(self.due_index, self._applier.replay_to)
+            else:
+                self.due_bytes = 1
+
+    def _may_start_otherwise(self) -> bool:
+        """Whether a deploy can change an object's initial state. That state is not in the log, so
+        only an early snapshot keeps a replay from starting with another.
+        """
+        is_object = hosted_object(self._machine) is not None
+        return self._has_settings() or (is_object and replays_user_code(self._machine))
 
     def _has_settings(self) -> bool:
-        """Whether the initial state has constructor arguments that a deploy can change. They are
-        not in the log, so only an early snapshot keeps a replay from using the new ones.
-        """
+        """Whether this is a built-in type with constructor arguments that a deploy can change."""
         # A named group is constructed without arguments, so only a subclass can pass any.
-        is_built_in = type(self._machine).__module__.startswith("trioraft.")
-        is_fixed = is_built_in and self._key.group_id in PLACED_IDS
+        is_fixed = not runs_user_code(self._machine) and self._key.group_id in PLACED_IDS
         hosted = hosted_object(self._machine)
         return hosted is not None and hosted.has_settings and not is_fixed
 
@@ -530,7 +558,7 @@ class SnapshotTaker:
             self._failed(error)
             return False
         finally:
-            self.running_since = None
+            self.running_since, self._is_hanging = None, False
         self._failures = 0
         self.failure = None
         return True
@@ -590,6 +618,10 @@ class SnapshotTaker:
         return self._metadata
 
     async def _write(self, encoder: ViewEncoder, at: EntryId, slot: LimiterSlot) -> int:
+        def hangs() -> None:
+            self._is_hanging = True
+            slot.release()
+
         size = 0
         writer = await self._log.snapshots.create(at)
         try:
@@ -599,7 +631,7 @@ class SnapshotTaker:
                     patience=self._patience,
                     stop=encoder.stop,
                     hanging_seconds=HANGING_SECONDS,
-                    on_hanging=slot.release,
+                    on_hanging=hangs,
                 )
                 if at.index < self._last.index or self._applier.halted is not None:
                     raise _SupersededError
