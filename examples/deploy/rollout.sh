@@ -5,13 +5,17 @@
 set -euo pipefail
 : "${TIMEOUT:=600}" "${INTERVAL:=2}"
 
-# Exits with 44 if the pod runs a release without the route.
+# Exits with 44 if the pod runs a release without the route, or has not opened its port yet.
 ok_to_stop() {
   kubectl exec "$1" -- python3 -c '
 import http.client, sys
 node = http.client.HTTPConnection("127.0.0.1", 8001, timeout=30)
 token = open("/token/token").read().strip()
-node.request("GET", "/ok-to-stop", headers={"Authorization": f"Bearer {token}"})
+try:
+    node.request("GET", "/ok-to-stop", headers={"Authorization": f"Bearer {token}"})
+except ConnectionRefusedError:
+    print("a pod is not listening yet")
+    sys.exit(44)
 response = node.getresponse()
 print(response.read().decode()[:300])
 sys.exit({200: 0, 404: 44}.get(response.status, 1))' 2>&1
@@ -22,17 +26,19 @@ while true; do
   state=$(kubectl get statefulset trioraft --no-headers -o \
     custom-columns=A:.metadata.generation,B:.status.observedGeneration,C:.spec.replicas,D:.status.updateRevision)
   read -r generation observed replicas wanted <<<"$state"
+  # A container's own flags mislead: `ready` stays true when its host is lost, and `started` can be
+  # false for a running container after the kubelet has restarted.
   pods=$(kubectl get pods -l app=trioraft --no-headers -o \
-    'custom-columns=A:.metadata.name,B:.metadata.labels.controller-revision-hash,C:.status.containerStatuses[0].started,D:.status.containerStatuses[0].ready')
+    'custom-columns=A:.metadata.name,B:.metadata.labels.controller-revision-hash,C:.status.containerStatuses[0].state.running.startedAt,D:.status.conditions[?(@.type=="Ready")].status')
   next='' outdated=() updated=0 unready=()
-  while read -r pod revision started ready; do
+  while read -r pod revision running_since ready; do
     if [[ -z $pod ]]; then
       continue
     elif [[ $revision == "$wanted" ]]; then
-      [[ $ready != true ]] || updated=$((updated + 1))
-    elif [[ $started == true ]]; then
+      [[ $ready != True ]] || updated=$((updated + 1))
+    elif [[ $running_since != '<none>' || $ready == True ]]; then
       outdated+=("$pod")
-      [[ $ready == true ]] || unready+=("$pod")
+      [[ $ready == True ]] || unready+=("$pod")
     else
       next=$pod  # it does not vote, so no group needs it
     fi

@@ -157,14 +157,17 @@ def test_three_pods_pass_their_probes(volumes, terminal):
     for process in processes:
         process.terminate()
     assert [progress.wait(process) for process in processes] == [0, 0, 0]
+    assert progress.run([sys.executable, "-c", check]).returncode == 44, "it cannot answer"
 
 
 KUBECTL = """
 kubectl() {
   case "$1 $2" in
     "get statefulset") echo 2 2 3 new ;;
-    "get pods") cat pods ;;
-    "delete pod") echo "$3" >> deleted; sed -i "s/^$3 .*/$3 new true $NEW_IS_READY/" pods ;;
+    "get pods")
+      [[ $* == *.state.running.startedAt,D:'.status.conditions[?(@.type=="Ready")].status' ]] &&
+        cat pods ;;
+    "delete pod") echo "$3" >> deleted; sed -i "s/^$3 .*/$3 new 10:00 $NEW_IS_READY/" pods ;;
     exec*) [[ $SAFE != no-route ]] || return 44
       [[ $2 == "$SAFE" || -s deleted && -n $SAFE ]] ;;
   esac
@@ -175,12 +178,12 @@ kubectl() {
 @pytest.mark.parametrize(
     ("started", "safe", "new_is_ready", "deleted", "code"),
     [
-        ("true", "b", "true", "bac", 0),
-        ("true", "b", "false", "b", 1),
-        ("true", "", "true", "", 1),
-        ("false", "", "true", "c", 1),
-        ("true", "no-route", "true", "cab", 0),
-        ("true", "no-route", "false", "c", 1),
+        ("10:00", "b", "True", "bac", 0),
+        ("10:00", "b", "False", "b", 1),
+        ("10:00", "", "True", "", 1),
+        ("<none>", "", "True", "c", 1),
+        ("10:00", "no-route", "True", "cab", 0),
+        ("10:00", "no-route", "False", "c", 1),
     ],
 )
 def test_a_rollout_deletes_only_pods_that_may_stop(
@@ -188,7 +191,7 @@ def test_a_rollout_deletes_only_pods_that_may_stop(
 ):
     spec = RESOURCES["StatefulSet"]["spec"]
     assert (spec["podManagementPolicy"], spec["updateStrategy"]["type"]) == ("Parallel", "OnDelete")
-    (tmp_path / "pods").write_text(f"a old true true\nb old true true\nc old {started} false\n")
+    (tmp_path / "pods").write_text(f"a old 10:00 True\nb old 10:00 True\nc old {started} False\n")
     (tmp_path / "deleted").touch()
     settings = f"TIMEOUT=0 INTERVAL=0 SAFE={safe} NEW_IS_READY={new_is_ready}"
     script = "\n".join([settings, KUBECTL, (DEPLOY / "rollout.sh").read_text()])
