@@ -31,6 +31,24 @@ def test_a_placeholder_is_rejected(key, value, placeholder):
     assert f"{key}: {placeholder} is not expanded" in rejection(load, overrides={key: value})
 
 
+@pytest.mark.parametrize(
+    "clients",
+    [
+        '[clients.app]\ngroups = [7, "shop", "${TENANT}"]',
+        '[clients.app]\ngroups = "shop-${TENANT}"',
+        '[clients."${TENANT}"]\nmay = "query"',
+        'clients = ["ops=read", "${TENANT}=query"]',
+    ],
+)
+def test_a_placeholder_in_clients_fails_the_check_but_not_a_start(clients):
+    complaint = "clients: ${TENANT} is not expanded"
+    [warning] = load(clients).warnings
+    ran = run("serve", "node.toml", "--check")
+    assert (complaint in warning, complaint in ran.err, ran.code) == (True, True, 2)
+    assert load(clients.replace("${TENANT}", "acme")).warnings == ()
+    assert run("serve", "node.toml", "--check").code == 0
+
+
 def test_a_token_is_a_placeholder_only_as_a_whole_and_is_never_quoted():
     text = rejection(load, HTTP_TOKEN="${THE_SECRET_TOKEN}")
     assert ("placeholder" in text, "SECRET" in text) == (True, False)

@@ -54,7 +54,8 @@ def _load(options: Namespace) -> NodeConfig:
     files = [each for each in (options.file, *options.config) if each is not None]
     if len(files) > 1:
         raise ConfigError(f"a node has one configuration file, not {' and '.join(files)}")
-    return resolve(files[0] if files else None, os.environ, _overrides(options))
+    file = files[0] if files else None
+    return resolve(file, os.environ, _overrides(options), is_check=options.check)
 
 
 def _overrides(options: Namespace) -> Iterator[Override]:

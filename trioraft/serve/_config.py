@@ -112,9 +112,17 @@ def load_config(
 
 
 def resolve(
-    path: StrPath | None, environ: Mapping[str, str], overrides: Iterable[Override]
+    path: StrPath | None,
+    environ: Mapping[str, str],
+    overrides: Iterable[Override],
+    *,
+    is_check: bool = False,
 ) -> NodeConfig:
-    """Like `load_config`, for overrides that have places of their own."""
+    """Like `load_config`, for overrides that have places of their own.
+
+    Args:
+        is_check: also reject the mistakes that a start tolerates only because earlier releases did.
+    """
     if path is None:
         path = unquoted(environ.get(FILE_VARIABLE, "")) or None
     file = None if path is None else absolute_path(path, "the configuration file")
@@ -133,7 +141,12 @@ def resolve(
     node_id = _node_id(settings)
     nodes = {**settings["nodes"], node_id: _own_address(settings, node_id)}
     settings.resolve_paths(node_id)
+    in_clients = placeholders.pop("clients", None)
     warnings = _check_placeholders(settings, placeholders)
+    if in_clients is not None:
+        if is_check:
+            raise ConfigError(in_clients)
+        warnings += (f"{in_clients}. It is used as written",)
     settings.derive("listen", nodes[node_id], "advertise" if settings["advertise"] else "nodes")
     _check_same_protocol(settings, nodes[node_id])
     for table in ("transport", "server"):
