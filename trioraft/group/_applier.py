@@ -29,6 +29,7 @@ from .._errors import (
     StateMachineError,
     StorageError,
 )
+from .._exit import finish_before_exit
 from .._fairness import yielding_gil
 from .._machine import Codec, StateMachine
 from .._types import EntryId, GroupKey, Index
@@ -619,7 +620,7 @@ class Applier:
         # machine's files next. `close` sets the deadline.
         with trio.CancelScope(shield=True) as self._thread_scope, yielding_gil():
             return await trio.to_thread.run_sync(
-                code, abandon_on_cancel=True, limiter=self.threads.limiter
+                finish_before_exit, code, abandon_on_cancel=True, limiter=self.threads.limiter
             )
         return None
 

@@ -22,6 +22,7 @@ from .._errors import (
     class_of,
     text_of,
 )
+from .._exit import finish_before_exit
 from .._fairness import yielding_gil
 from .._machine import StateMachine
 from .._types import Index
@@ -239,7 +240,10 @@ class QueryRunner:
         try:
             with yielding_gil():
                 await trio.to_thread.run_sync(
-                    run, abandon_on_cancel=True, limiter=self._applier.threads.queries.unlimited
+                    finish_before_exit,
+                    run,
+                    abandon_on_cancel=True,
+                    limiter=self._applier.threads.queries.unlimited,
                 )
         finally:
             self._running -= 1

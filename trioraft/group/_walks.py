@@ -27,6 +27,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 import trio
 
+from .._exit import finish_before_exit
 from .._fairness import yielding_gil
 from ..core import Entry
 
@@ -221,7 +222,7 @@ async def in_thread(code: Callable[[], T]) -> T:
     """
     async with walk_slot():
         with yielding_gil():
-            return await trio.to_thread.run_sync(code, abandon_on_cancel=True)
+            return await trio.to_thread.run_sync(finish_before_exit, code, abandon_on_cancel=True)
 
 
 async def in_thread_if_large(code: Callable[..., T], value: Any, *rest: Any) -> T:

@@ -27,6 +27,7 @@ from typing import Any, Final
 import cbor2
 
 from .._errors import WireError, full_name
+from .._exit import park_if_exiting
 
 NUMBER_MAX: Final = 2**63 - 1
 """The largest index, term, group id, sequence number or length in any format. It fits a signed
@@ -71,9 +72,11 @@ class _YieldingStream(BytesIO):
     """
 
     def read(self, size: int | None = -1, /) -> bytes:
+        park_if_exiting()
         return super().read(size)
 
     def write(self, data: Any, /) -> int:
+        park_if_exiting()
         return super().write(data)
 
 
@@ -83,6 +86,7 @@ def decode_strict(data: bytes, *, depth_max: int) -> Any:
     Raises:
         WireError: `data` is not in the accepted subset of CBOR.
     """
+    park_if_exiting()
     idle = _idle[depth_max] if len(data) <= _ITEMS_AT_ONCE else []
     # NB: another thread may take the last decoder at any time.
     try:
@@ -110,6 +114,7 @@ def decode_strict_sequence(data: bytes, *, depth_max: int) -> list[Any]:
     Raises:
         WireError: as for `decode_strict`.
     """
+    park_if_exiting()
     stream, size = BytesIO(data), len(data)
     decode, tell = _open_decoder(stream, depth_max).decode, stream.tell
     values = []
@@ -196,6 +201,7 @@ def encode_value(value: Any) -> bytes:
         if value < 1 << 8:
             return value.to_bytes() if value < 24 else b"\x18" + value.to_bytes()
         return b"\x19" + value.to_bytes(2) if value < 1 << 16 else b"\x1a" + value.to_bytes(4)
+    park_if_exiting()
     try:
         if type(value) in _SCALARS or _check(value, VALUE_DEPTH_MAX) <= _ITEMS_AT_ONCE:
             return cbor2.dumps(value)

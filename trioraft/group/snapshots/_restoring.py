@@ -24,6 +24,7 @@ import outcome
 import trio
 
 from ..._errors import CorruptSnapshotError, SnapshotError, class_of, explain
+from ..._exit import finish_before_exit
 from ..._fairness import yielding_gil
 from ..._machine import Digest, StateMachine
 from ..._types import EntryId, GroupKey
@@ -194,7 +195,11 @@ async def run_in_thread(
         with shield, yielding_gil():
             try:
                 answer = await trio.to_thread.run_sync(
-                    outcome.capture, code, abandon_on_cancel=True, limiter=_UNLIMITED
+                    finish_before_exit,
+                    outcome.capture,
+                    code,
+                    abandon_on_cancel=True,
+                    limiter=_UNLIMITED,
                 )
             except Exception as error:  # noqa: BLE001  # no thread could be started
                 answer = outcome.Error(error)

@@ -19,6 +19,7 @@ from typing import Any, Final
 import cbor2
 
 from ..._errors import WireError
+from ..._exit import park_if_exiting
 from ._limits import STORED_DEPTH_MAX
 from ._values import LIST, TUPLE, UNCHANGING, is_scalar, pack, unpack, weigh
 
@@ -120,6 +121,7 @@ class _Table:
         flat: list[Any] = [None] * (width * self._rows)
         for place, column in enumerate(self._columns):
             flat[place::width] = column
+        park_if_exiting()
         marked = cbor2.dumps(flat)[len(header(ARRAY, len(flat))) :]
         if not self._markers:
             return marked
