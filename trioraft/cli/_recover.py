@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import shlex
 import sys
 from argparse import Namespace
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -60,6 +61,7 @@ from ._output import (
     print_line,
     progress,
 )
+from ._ownership import left_to_owners
 from ._recovery._plan import GroupPlan, Plan, make_plan, members_of
 from ._recovery._survey import NodeSurvey, read_survey, survey_of, write_survey
 from ._recovery._text import groups_document, next_steps, plan_lines, warnings
@@ -93,9 +95,13 @@ async def run(options: Namespace) -> int:
     paths = [path for path in options.directories if path not in files]
     if not paths:
         raise ConfigError(f"{files[0]} is not a directory: pass a node's data directory too")
-    code = await _recover(options, paths, files) if options.as_only_voter else EXIT_OK
+    code = EXIT_OK
+    if options.as_only_voter:
+        with left_to_owners(() if options.dry_run else filter(os.path.isdir, paths)):
+            code = await _recover(options, paths, files)
     if targets and code == EXIT_OK and not options.dry_run:
-        keys = await make_joining(await inspect_directory(paths[0]), targets)
+        with left_to_owners(targets.values(), like=paths[0]):
+            keys = await make_joining(await inspect_directory(paths[0]), targets)
         for node_id, path in targets.items() if not options.json else ():
             print_line(
                 f"{path}: node {node_id} joins {counted(len(keys), 'group')} when it starts there"
@@ -281,7 +287,7 @@ async def _surveys(here: Mapping[NodeId, Local], files: Sequence[str]) -> dict[N
         if then is None or then.store_id != local.survey.store_id:
             raise RefusedError(
                 f"pass the survey of {base_dir} too, so that all hosts plan from the same files:"
-                f" trioraft recover {base_dir} --survey node-{node_id}.survey"
+                f" trioraft recover {shlex.quote(base_dir)} --survey node-{node_id}.survey"
             )
         for group_id, now in local.survey.replicas.items():
             old = then.replicas.get(group_id)

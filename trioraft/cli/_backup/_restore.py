@@ -39,6 +39,7 @@ from ...storage import (
 from ...wire import BackupPart, GroupCopied, GroupCopy, check_cluster_id
 from .._names import ids_of
 from .._output import RefusedError, listed, nodes, progress
+from .._ownership import left_to_owners
 from .._recover import node_of
 from ._contents import BackupFile, Contents, open_parts
 from ._part_file import PIECE_BYTES
@@ -164,7 +165,8 @@ async def make_cluster(
     given = "".join(f" {each}={sorted(ids)}" for each, ids in sorted((members or {}).items()))
     where = " ".join(f"{node_id}={path}" for node_id, path in targets.items())
     purpose = f"restore of {digests} groups {chosen}{given} cluster {cluster_id}: {where}"
-    await make_directories(disk or RealDisk(), purpose, list(node_ids), fill)
+    with left_to_owners(node_ids if disk is None else ()):
+        await make_directories(disk or RealDisk(), purpose, list(node_ids), fill)
     if not filled and disk is None:
         # NB: an interrupted run has filled the directories, with its own id and floor.
         report = await inspect_directory(next(iter(node_ids)))
