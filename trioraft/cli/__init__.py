@@ -9,6 +9,8 @@ Shared modules:
 - `_arguments`: argument types.
 - `_connect`: connections to running nodes, and group lookup.
 - `_client`: opens a replicated object without its class, and bounds each wait.
+- `_waiting`: the notice of a slow request, and ``--timeout`` for a whole command.
+- `_ownership`: leaves the files that root writes to the owner of their data directory.
 - `_names`: group names for the commands that work without a leader.
 - `_output`: text, tables and JSON.
 - `_values`: application values as arguments and as output.

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import shlex
 from argparse import Namespace
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from typing import Final, TypeVar, cast
 
 import trio
@@ -22,6 +23,7 @@ from ..replicated import Replicated
 from ._arguments import id_or_name
 from ._connect import open_cluster
 from ._output import EXIT_UNKNOWN, EXIT_UNUSABLE, CommandError
+from ._waiting import announced, timed_out
 
 T = TypeVar("T", bound=Replicated)
 
@@ -32,19 +34,22 @@ _MARGIN: Final = 0.5
 
 @contextmanager
 def bounded(seconds: float, *, is_write: bool = False) -> Iterator[None]:
-    """Limit the time of a request, and distinguish an unknown outcome from a rejection."""
+    """Limit the time of a request, and distinguish an unknown outcome from a rejection.
+
+    A slow request is announced, unless it has no limit, as the wait for a change.
+    """
     try:
-        with trio.move_on_after(seconds + _MARGIN):
+        with (
+            trio.move_on_after(seconds + _MARGIN),
+            announced() if seconds < math.inf else nullcontext(),
+        ):
             yield
             return
     except NotLeaderError as error:
         raise CommandError(str(error), EXIT_UNUSABLE, error) from None
     except OutcomeUnknownError as error:
         raise CommandError(str(error), EXIT_UNKNOWN if is_write else EXIT_UNUSABLE, error) from None
-    text = f"no response within {seconds:g} s"
-    if is_write:
-        raise CommandError(f"{text}: the command may or may not be applied", EXIT_UNKNOWN)
-    raise CommandError(f"{text}: check `trioraft status`, or raise --timeout", EXIT_UNUSABLE)
+    raise timed_out(seconds, is_write=is_write)
 
 
 @asynccontextmanager

@@ -7,6 +7,8 @@ from typing import Final
 TIMEOUT: Final = 15.0
 """The default timeout, in seconds. It covers several elections."""
 
+OPERATION_TIMEOUT: Final = 600.0
+
 BACKUP_TIMEOUT: Final = 20.0
 
 DEFAULT_MAP: Final = "kv"

@@ -19,6 +19,7 @@ from .._errors import BusyError, GroupNotFoundError, NotAllowedError, RaftError,
 from .._types import GroupId, NodeId
 from ._connect import Nodes, Report
 from ._output import label
+from ._waiting import announced
 
 DECISIONS: Final = ("committed", "aborted")
 
@@ -112,7 +113,7 @@ class ExchangeInspector:
     async def _call(self, node_id: NodeId, method: str, *arguments: Any) -> Any:
         # Connecting has a time limit of its own.
         connection = await self._cluster.any_of([node_id])
-        with trio.move_on_after(self._timeout):
+        with announced(), trio.move_on_after(self._timeout):
             return await connection.call(method, *arguments)
         raise BusyError(f"node {node_id} did not respond within {self._timeout:g} s")
 

@@ -19,6 +19,7 @@ from ._doubts import ExchangeInspector
 from ._output import EXIT_OK, EXIT_PROBLEM, counted, finish, label, listed, print_stderr
 from ._pending import describe_letters
 from ._values import to_json
+from ._waiting import announced
 
 _SHOWN_MAX: Final = 200
 """The most characters of an argument in the text output."""
@@ -41,7 +42,8 @@ async def run(options: Namespace) -> int:
         return await _list_groups(options)
     async with open_cluster(options, patience=options.timeout) as cluster:
         letters = letters_of(cluster, options.group)
-        with bounded(inf, is_write=options.action is not None):  # `patience` limits each request
+        # `patience` limits each request.
+        with announced(), bounded(inf, is_write=options.action is not None):
             return await (_resolve if options.action else _list_letters)(options, letters)
 
 

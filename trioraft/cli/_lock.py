@@ -8,35 +8,43 @@ from __future__ import annotations
 
 import sys
 from argparse import Namespace
+from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import trio
 
 from .._errors import ConfigError, RaftError
+from .._tasks import beside
 from ..objects import LeaseLostError, Lock, LockTakenError
 from ._client import open_object
 from ._connect import with_advice
 from ._defaults import DEFAULT_LOCKS, EXIT_BUSY, EXIT_FAILED, EXIT_LOST, TIMEOUT, TOKEN_VARIABLE
 from ._output import finish, print_error
 from ._process_group import StartError, run_command
+from ._waiting import announced
 
 _GRACE_SHARE: Final = 1 / 8
+_CHECK_INTERVAL: Final = 2.0
 _PATIENCE_MIN: Final = 3.0
 """Seconds for finding the leader, however short ``--timeout`` is."""
 
 
 async def run(options: Namespace) -> int:
     words, token, status = _command_of(options), None, None
+    waiting = trio.CancelScope()
     try:
         seconds = TIMEOUT
         if options.timeout is not None:
             seconds = min(TIMEOUT, max(options.timeout, _PATIENCE_MIN))
         async with (
             open_object(options, Lock, seconds=seconds, default=DEFAULT_LOCKS) as lock,
+            beside(partial(_check_majority, lock, options.name, waiting)),
             lock.hold(
                 options.name, ttl=options.ttl, owner=options.owner, timeout=options.timeout
             ) as token,
         ):
+            waiting.cancel()
             await trio.lowlevel.checkpoint()  # do not start the command if it is too late
             status = await run_command(
                 words,
@@ -61,6 +69,15 @@ async def run(options: Namespace) -> int:
         outcome, code = "finished", status
     document = {"name": options.name, "outcome": outcome, "token": token, "status": status}
     return finish(options, document, [], code)
+
+
+async def _check_majority(lock: Lock, name: str, waiting: trio.CancelScope) -> None:
+    """Announce a wait for the cluster, but not one for the lock's holder. A read tells which."""
+    with waiting:
+        while True:
+            await trio.sleep(_CHECK_INTERVAL)
+            with suppress(RaftError), announced():
+                await lock.holders(name)
 
 
 def _command_of(options: Namespace) -> list[str]:

@@ -125,6 +125,10 @@ class _Parser(argparse.ArgumentParser):
         options = super().parse_args(args, namespace)
         module, _, function = options.run.partition(":")
         options.run = getattr(import_module(f".{module}", __package__), function)
+        if "shows_progress" in options:  # see `add_operation`
+            from ._waiting import run_operation
+
+            options.run = partial(run_operation, options.run)
         return options
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> tuple[Any, list[str]]:

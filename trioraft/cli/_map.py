@@ -33,6 +33,7 @@ from ._output import (
     print_stderr,
 )
 from ._values import parse_json, print_json_line, print_row, print_value, to_json
+from ._waiting import announced
 
 _PAGE: Final = 1000
 _INPUT_BYTES_MAX: Final = 256 << 20
@@ -101,9 +102,14 @@ async def put(options: Namespace) -> int:
 
 async def _hold(options: Namespace, store: Map[Any], value: Any) -> int:
     """Keep an ephemeral key until a signal arrives."""
-    with bounded(math.inf, is_write=True), trio.move_on_after(options.timeout) as late:
+    with (
+        bounded(math.inf, is_write=True),
+        trio.move_on_after(options.timeout) as late,
+        announced() as notice,
+    ):
         async with store.ephemeral(options.key, value, ttl=options.ttl or 10.0) as version:
             late.deadline = math.inf
+            notice.cancel()
             with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
                 finish(options, {"key": options.key, "key_version": version}, ["OK"])
                 sys.stdout.flush()

@@ -28,6 +28,7 @@ from ._output import (
     print_line,
     size,
 )
+from ._waiting import announced
 
 # --- upgrade --------------------------------------------------------------------------------------
 
@@ -43,7 +44,8 @@ async def upgrade(options: Namespace) -> int:
         )
         rows = list[Report]()
         for number, group in enumerate(groups, 1):
-            rows.append(await _try_upgrade(cluster, group, options))
+            with announced():
+                rows.append(await _try_upgrade(cluster, group, options))
             if not options.json:
                 print_line(f"[{number}/{len(groups)}] group {group.label}: {_outcome(rows[-1])}")
     failed = sum(row["error"] is not None for row in rows)

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import math
 from argparse import Namespace
 from functools import partial
 from typing import Any
 
 import attrs
+import trio
 
 from .._errors import ConfigError, TransportError
 from .._types import NodeId
 from ..client import PlannedMove, describe_blocked, follow_moves, read_move
 from ._connect import connect, open_nodes
+from ._defaults import OPERATION_TIMEOUT
 from ._output import (
     EXIT_OK,
     EXIT_PROBLEM,
@@ -24,12 +27,17 @@ from ._output import (
     progress,
     table,
 )
+from ._waiting import announced, timed_out
 
 
 async def _call(options: Namespace, method: str, *arguments: Any) -> Any:
     """Call a method over a new connection, so that a long wait outlasts the restart of a node."""
+    # The moves may take any time, but a single request may not.
+    limit = OPERATION_TIMEOUT if options.timeout == math.inf else math.inf
     async with connect(options) as connection:
-        return await connection.call(method, *arguments)
+        with announced(), trio.move_on_after(limit):
+            return await connection.call(method, *arguments)
+    raise timed_out(limit, is_write=True)
 
 
 async def show_moves(options: Namespace) -> int:

@@ -26,6 +26,7 @@ from ...client import Connection
 from ...manager import DIRECTORY, DirectoryCopy
 from ...wire import BackupHead, GroupCopy, SnapshotBytesError, decode_value
 from .._output import progress, size
+from .._waiting import announced
 from ._inventory import GroupInventory
 from ._part_file import PIECE_BYTES, PartFile
 
@@ -299,7 +300,7 @@ class Copier:
         take: Callable[[_Offer], Awaitable[None]],
     ) -> None:
         async with connection.stream("backup", group_id, *arguments) as pieces:
-            with trio.move_on_after(_SNAPSHOT_SECONDS) as waiting:
+            with announced(), trio.move_on_after(_SNAPSHOT_SECONDS) as waiting:
                 head: dict[str, Any] = decode_value(await anext(pieces))
             if waiting.cancelled_caught:
                 raise RaftError(

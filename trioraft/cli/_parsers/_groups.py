@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import argparse
+
 from .._arguments import (
     Once,
     PerNode,
@@ -14,6 +16,7 @@ from ._parts import (
     GROUP_HELP,
     Commands,
     add_online,
+    add_operation,
     group_argument,
 )
 
@@ -30,7 +33,7 @@ def add_commands(commands: Commands) -> None:
 
 
 def _add_create_group(commands: Commands) -> None:
-    create = add_online(
+    create = add_operation(
         commands, "create-group", "_named_groups:create_group", "create a named group"
     )
     create.add_argument("name", metavar="NAME", help="the name of the new group")
@@ -41,7 +44,7 @@ def _add_create_group(commands: Commands) -> None:
 
 
 def _add_resize_group(commands: Commands) -> None:
-    resize = add_online(
+    resize = add_operation(
         commands,
         "resize-group",
         "_named_groups:resize_group",
@@ -55,18 +58,26 @@ def _add_resize_group(commands: Commands) -> None:
 
 def _add_delete_group(commands: Commands) -> None:
     text = "delete a named group on all nodes, including its last copy"
-    delete = add_online(commands, "delete-group", "_named_groups:delete_group", text)
+    delete = add_operation(
+        commands,
+        "delete-group",
+        "_named_groups:delete_group",
+        text,
+        is_write=lambda options: options.yes,
+    )
     delete.add_argument("name", metavar="NAME", help=GROUP_HELP)
     delete.add_argument("--yes", action="store_true", help="confirm that its data will be lost")
 
 
 def _add_change_members(commands: Commands) -> None:
-    change = add_online(
+    change = add_operation(
         commands,
         "change-members",
         "_group:change_members",
         "change the membership of a group",
         group_argument(),
+        is_long=True,
+        shows_progress=True,
     )
     change.add_argument(
         "--voters",
@@ -93,12 +104,13 @@ def _add_change_members(commands: Commands) -> None:
 
 
 def _add_transfer(commands: Commands) -> None:
-    parser = add_online(
+    parser = add_operation(
         commands,
         "transfer",
         "_group:transfer",
         "transfer the leadership of a group",
         group_argument(),
+        shows_progress=True,
     )
     parser.add_argument(
         "--to",
@@ -107,15 +119,18 @@ def _add_transfer(commands: Commands) -> None:
         metavar="NODE",
         help="the new leader (default: the most up-to-date voter)",
     )
+    # Scripts may use this abbreviation, which would also match --timeout.
+    parser.add_argument("--t", dest="to", type=int, action=Once, help=argparse.SUPPRESS)
 
 
 def _add_snapshot(commands: Commands) -> None:
-    add_online(
+    add_operation(
         commands,
         "snapshot",
         "_group:take_snapshot",
         "take a snapshot of a group now",
         group_argument(),
+        is_long=True,
     )
 
 
@@ -141,8 +156,12 @@ def _add_upgrade(commands: Commands) -> None:
 
 
 def _add_quota(commands: Commands) -> None:
-    parser = add_online(
-        commands, "quota", "_objects:quota", "show or set the size limit of a group"
+    parser = add_operation(
+        commands,
+        "quota",
+        "_objects:quota",
+        "show or set the size limit of a group",
+        is_write=lambda options: options.size is not None,
     )
     parser.add_argument("name", metavar="NAME", help=GROUP_HELP)
     parser.add_argument(

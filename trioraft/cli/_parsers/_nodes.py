@@ -11,6 +11,7 @@ from ._parts import (
     Commands,
     add_client_command,
     add_online,
+    add_operation,
 )
 
 
@@ -29,17 +30,20 @@ def _add_admit(commands: Commands) -> None:
 
 
 def _add_placement_commands(commands: Commands) -> None:
-    plan = add_online(
+    plan = add_operation(
         commands,
         "plan",
         "_placement:show_moves",
         "show which replicas `rebalance` would move, and why",
+        is_write=lambda _: False,
     )
-    rebalance = add_online(
+    rebalance = add_operation(
         commands,
         "rebalance",
         "_placement:show_moves",
         "move replicas of named groups between nodes",
+        is_long=True,
+        shows_progress=True,
     )
     for moving in (plan, rebalance):
         moving.add_argument(
@@ -53,7 +57,9 @@ def _add_placement_commands(commands: Commands) -> None:
     rebalance.add_argument("--wait", action="store_true", help="follow the moves to their end")
 
     text = "move all groups off a node for good, and wait until it may be stopped"
-    retire = add_online(commands, "decommission", "_placement:decommission", text)
+    retire = add_operation(
+        commands, "decommission", "_placement:decommission", text, is_long=True, shows_progress=True
+    )
     retire.add_argument("retired", type=int, metavar="NODE", help="the id of that node")
     retire.add_argument("--cancel", action="store_true", help="let the node have groups again")
     retire.add_argument(
@@ -63,13 +69,13 @@ def _add_placement_commands(commands: Commands) -> None:
     )
 
     for forget in (
-        add_online(
+        add_operation(
             commands,
             "forget-node",
             "_placement:forget_node",
             "forget a node that is permanently gone",
         ),
-        add_online(
+        add_operation(
             commands,
             "forget-store",
             "_placement:forget_store",

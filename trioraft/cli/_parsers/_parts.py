@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import math
 import os
+from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
 from ..._discovery import DEFAULT_ADDRESS, FILES
 from .._arguments import id_or_name, timeout
-from .._defaults import TIMEOUT
+from .._defaults import OPERATION_TIMEOUT, TIMEOUT
 from .._output import listed
 
 EXIT_CODES_HELP: Final = (
@@ -87,6 +89,36 @@ def add_client_command(
         metavar="SECONDS",
         help=f"the longest wait for each request, with its retries (default: {TIMEOUT:g})",
     )
+    return parser
+
+
+def add_operation(
+    commands: Commands,
+    name: str,
+    run: str,
+    text: str,
+    *shared: argparse.ArgumentParser,
+    is_write: Callable[[argparse.Namespace], bool] = lambda _: True,
+    is_long: bool = False,
+    shows_progress: bool = False,
+) -> argparse.ArgumentParser:
+    """Add a command that needs a majority, and whose ``--timeout`` limits its whole run.
+
+    Args:
+        is_write: whether a timeout with these options leaves the outcome unknown.
+        is_long: its duration grows with the data, so there is no default limit.
+        shows_progress: the command itself prints what it waits for.
+    """
+    parser = add_online(commands, name, run, text, *shared)
+    limit = "none" if is_long else f"{OPERATION_TIMEOUT:g}"
+    parser.add_argument(
+        "--timeout",
+        type=timeout,
+        default=math.inf if is_long else OPERATION_TIMEOUT,
+        metavar="SECONDS",
+        help=f"the longest wait for the whole command (default: {limit})",
+    )
+    parser.set_defaults(is_write=is_write, shows_progress=shows_progress)
     return parser
 
 
