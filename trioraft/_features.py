@@ -17,6 +17,7 @@ level  adds
        timers that are due in the past, the marks of unavailable participants, the counters and
        ephemeral keys of maps, revoked locks, rejected jobs and logged sizes of queues, batches and
        call numbers
+6      the directory's record of nodes that host only named groups
 =====  =============================================================================================
 
 A released level never changes, because entries must replay under the level they were logged at.
@@ -24,7 +25,7 @@ A released level never changes, because entries must replay under the level they
 
 from typing import Final
 
-FEATURE_LEVEL: Final = 5
+FEATURE_LEVEL: Final = 6
 """The highest level that this code supports."""
 
 # --- level 1 --------------------------------------------------------------------------------------
@@ -100,3 +101,8 @@ STRICT_LEVEL: Final = 5
 """Strict groups."""
 TTL_LEVEL: Final = 5
 """All replicas of a map report keys that are due, and calls can keep or move a key's expiry."""
+
+# --- level 6 --------------------------------------------------------------------------------------
+
+NAMED_ONLY_LEVEL: Final = 6
+"""The group directory records the nodes that host only named groups."""

@@ -63,6 +63,7 @@ from ._config import (
 )
 from ._joiner import check_joinable as check_joinable
 from ._manager import MultiRaftManager as MultiRaftManager, NodeStatus as NodeStatus
+from ._manager_base import promise_named_only as promise_named_only
 from ._open import open_manager as open_manager, serve_manager as serve_manager
 from ._peers import PeerStatus as PeerStatus
 from ._reporting import (

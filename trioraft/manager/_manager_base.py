@@ -55,3 +55,8 @@ class ManagerBase:
 def parts_of(manager: ManagerBase) -> NodeParts:
     """Return the parts behind a manager, for functions whose public signature takes a manager."""
     return manager._parts
+
+
+def promise_named_only(manager: ManagerBase) -> None:
+    """Promise that nothing will call `add_group`, so that a backup may do without this node."""
+    parts_of(manager).directory.is_named_only = True

@@ -17,7 +17,7 @@ import trio
 from .._errors import ConfigError
 from .._platform import require_posix_files
 from .._tasks import sole_error
-from ..manager import MultiRaftManager, why_not_live
+from ..manager import MultiRaftManager, promise_named_only, why_not_live
 from ._config import NodeConfig
 from ._logs import configure_logging
 from ._node import open_node
@@ -88,6 +88,7 @@ async def _run(config: NodeConfig, watch_stdin: bool) -> None:
                 arguments = trio.lowlevel.current_trio_token(), requests.stop, timeout
                 threading.Thread(target=_watch_stdin, args=arguments, daemon=True).start()
             async with open_node(config) as manager, trio.open_nursery() as tasks:
+                promise_named_only(manager)
                 tasks.start_soon(_reload_on_request, manager, requests, config.tls is not None)
                 tasks.start_soon(_freeze_groups, manager)
                 if (interval := watchdog_interval()) is not None:

@@ -8,7 +8,8 @@ copies the groups that the file still lacks from any of their replicas.
   are created. A group that is deleted meanwhile is recorded as such, and a restore leaves it out.
 - **Numbered groups** are those that any node lists. There are at least two rounds, because a group
   may move between the responses of two nodes. A node that never responds may hold a group that no
-  other node knows, so it makes the backup incomplete.
+  other node knows, so it makes the backup incomplete. The exception is a node whose last process
+  has recorded in the directory that it hosts only named groups.
 
 Groups with an exchange are copied after the rounds, as a consistent cut (`_cut`).
 """
@@ -34,6 +35,7 @@ from .._connect import Dial
 from .._defaults import BACKUP_TIMEOUT
 from .._names import ids_of
 from .._output import nodes
+from .._waiting import announced
 from ._copier import Copier, FetchedDirectory
 from ._cut import Cut, CutError
 from ._inventory import GroupInventory
@@ -99,7 +101,8 @@ async def back_up(
     async with open_tasks() as connections:
         inventory = GroupInventory(first, dial, connections)
         await _refresh(inventory)
-        chosen = await _resolve(inventory, groups)
+        with announced():
+            chosen = await _resolve(inventory, groups)
         file = await PartFile.open(path)
         try:
             scope = "chosen" if chosen else "node" if dial is None else "cluster"
@@ -196,6 +199,8 @@ class _Run:
         self._names: dict[GroupId, str] = {}
         self.created = set[GroupId]()
         """The named groups that were created after the rounds, and that the cut does not need."""
+        self._has_guessed = False
+        """Whether the cut took a named group for deleted while the directory was unavailable."""
         self._is_cut: bool | None = None
         self._cut_error: RaftError | None = None
 
@@ -262,7 +267,7 @@ class _Run:
         )
         await _refresh(inventory)
         absent = group_ids - before - inventory.replicas.keys()
-        if inventory.failures:  # a node that was never listed makes the backup incomplete anyway
+        if inventory.failures:  # `conclude` accounts for a node that was never listed
             absent = absent - known if inventory.listed.isdisjoint(inventory.failures) else set()
         gone = absent
         if self._directory is not None and not self._is_doubtful():
@@ -274,6 +279,7 @@ class _Run:
             unlisted = named - self._directory.state.groups.keys()
             if newest is None and unlisted - absent:
                 raise CutError(f"the group directory is unavailable: {copier.reason(DIRECTORY)}")
+            self._has_guessed |= newest is None and bool(unlisted)
             gone = (absent - named) | unlisted
         self._deleted |= gone & known
         return gone
@@ -354,6 +360,11 @@ class _Run:
             for node_id, error in sorted(inventory.failures.items())
             if node_id not in inventory.listed and not self._chosen
         }
+        if directory is not None and not (directory.is_stale or self._has_guessed):
+            marks = directory.state.named_only
+            silent = {each: marks[each] for each in unreachable if each in marks}
+            for node_id in await inventory.confirm(silent):
+                del unreachable[node_id]
         copies = [copy for each, copy in sorted(copier.copies.items()) if each not in self._deleted]
         deleted = sorted(self._deleted)
         return Outcome(

@@ -71,6 +71,20 @@ class GroupInventory:
             if row.get("role") == "leader":  # other replicas may name members that have left
                 named.update(row["voters"], row["learners"])
 
+    async def confirm(self, processes: dict[NodeId, str]) -> set[NodeId]:
+        """Return the nodes whose given process is the last that the responding nodes have seen."""
+        seen = defaultdict[NodeId, set[str | None]](set)
+        for connection in self.connections.values() if processes else ():
+            try:
+                found = (await connection.call("topology")).get("processes")
+            except RaftError:
+                return set()
+            if found is None:  # an older node, which may have seen another process
+                return set()
+            for node_id in processes:
+                seen[node_id].add(found.get(node_id))
+        return {each for each, process in processes.items() if seen[each] - {None} == {process}}
+
     def sources(self, group_id: GroupId) -> list[NodeId]:
         """Return the nodes to copy a group from, best first."""
         rows = self.replicas.get(group_id, {})

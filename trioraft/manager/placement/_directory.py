@@ -21,7 +21,7 @@ lost and re-created, because each node registers with the highest id that it has
 **Versions.** Version 2 adds `resize`. Version 3 adds zones, hosts, decommissioning, admissions and
 leader counts. It needs feature level 2, because earlier releases do not announce which versions
 they know. Its attributes stay empty until then, so older commands may use them without diverging.
-Later commands need only a feature level, `SIZES_LEVEL`.
+Later commands need only a feature level.
 
 NB: attribute names, row keys, command signatures and error texts are replicated, so changing them
 breaks compatibility with older nodes.
@@ -34,7 +34,7 @@ from hashlib import blake2b
 from typing import Final, NotRequired, TypeAlias, TypedDict
 
 from ..._errors import GroupExistsError, GroupNotFoundError, PlacementError
-from ..._features import SIZES_LEVEL, ZONES_LEVEL
+from ..._features import NAMED_ONLY_LEVEL, SIZES_LEVEL, ZONES_LEVEL
 from ..._types import DIRECTORY, GroupId, NodeId
 from ...client import PlacedGroup
 from ...replicated import Replicated, calls_of, command, of_library
@@ -63,6 +63,8 @@ class NodeRow(TypedDict):
     """
     returned: int
     """The log index at which it was last found alive after being presumed dead."""
+    named_only: NotRequired[str]
+    """The `NodeParts.process_of` this node that has no numbered group, and can never add one."""
 
 
 class GroupRow(TypedDict):
@@ -243,6 +245,13 @@ class Directory(Replicated, is_base=True):
         """Record the labels of a registered node."""
         if node_id in self.nodes:
             self.locations[node_id] = {"zone": zone, "host": host}
+
+    @of_library(NAMED_ONLY_LEVEL)
+    @command
+    def mark_named_only(self, node_id: NodeId, process: str) -> None:
+        """Record that a node's process hosts only named groups. `register` clears that."""
+        if node_id in self.nodes:
+            self.nodes[node_id]["named_only"] = process
 
     @command(version=ZONES_VERSION)
     def decommission(self, node_id: NodeId, force: bool) -> None:

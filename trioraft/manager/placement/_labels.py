@@ -1,4 +1,4 @@
-"""Publishes a node's zone and host in the directory, once the directory's version allows it."""
+"""Publishes a node's zone and host in the directory, and whether it hosts only named groups."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from typing import Final
 import trio
 
 from ..._errors import VersionError, explain
-from ..._features import ZONES_LEVEL
+from ..._features import NAMED_ONLY_LEVEL, ZONES_LEVEL
+from ..._types import DIRECTORY
 from ...replicated import calls_of, upgrade_to
 from .._config import PlacementConfig
 from .._parts import NodeParts
@@ -30,6 +31,7 @@ class Labels:
         self._election_timeout = parts.node.timing.election_timeout / 1000
         self._settled_at = trio.current_time() + _STARTUP * self._election_timeout
         self._warnings = list[str]()
+        self._parts, self._has_unlisted = parts, False
 
     async def publish(self, directory: Directory, *, is_leader: bool) -> bool:
         """Upgrade the directory and record the labels, where due. Return whether to check again."""
@@ -44,9 +46,29 @@ class Labels:
         own = {"zone": self._zone, "host": self._host}
         if self._me in directory.nodes and directory.locations.get(self._me) != own:
             await directory.locate(self._me, self._zone, self._host)
+        await self._mark_named_only(directory)
         if is_leader and trio.current_time() >= self._settled_at:
             self._warn(layout_warnings(directory))
         return False
+
+    async def _mark_named_only(self, directory: Directory) -> None:
+        """Record that the directory lists all groups of this process, now and in future."""
+        parts, row = self._parts, directory.nodes.get(self._me)
+        process, repairs = parts.process_of(self._me), parts.repairs
+        if (
+            not parts.directory.is_named_only
+            or self._has_unlisted
+            or calls_of(directory).state.level < NAMED_ONLY_LEVEL
+            or row is None
+            or process is None
+            or row.get("named_only") == process
+            or (repairs.files is not None and repairs.files.log_corruption)  # it may hide groups
+        ):
+            return
+        listed = {DIRECTORY, *directory.groups, *directory.todo.get(self._me, ())}
+        self._has_unlisted = not {*parts.hosting.on_disk(), *repairs.pending} <= listed
+        if not self._has_unlisted:
+            await directory.mark_named_only(self._me, process)
 
     def _warn(self, warnings: list[str]) -> None:
         for text in warnings:

@@ -25,6 +25,8 @@ class LocalDirectory:
         self._forward_timeout = given.config.forward_timeout
         self.group: RaftGroup | None = None
         """None if placement is not enabled on this node, or could not open the replica."""
+        self.is_named_only = False
+        """Whether no application can call `add_group` in this process."""
 
     def name_of(self, group_id: GroupId) -> str | None:
         """Return a named group's name from the local directory replica."""

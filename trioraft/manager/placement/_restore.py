@@ -36,6 +36,11 @@ class DirectoryCopy:
                 group_id: self._old.describe(group_id) for group_id in sorted(self._old.groups)
             }
             self.nodes: Final = frozenset(self._old.nodes)
+            self.named_only: Final = {
+                node_id: row["named_only"]
+                for node_id, row in self._old.nodes.items()
+                if "named_only" in row
+            }
 
     def has_begun(self, group_id: GroupId) -> bool:
         """Return whether the creation of a group has finished."""

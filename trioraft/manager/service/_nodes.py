@@ -13,9 +13,13 @@ from ._arguments import check_node_id
 
 
 def topology(parts: NodeParts) -> dict[str, Any]:
-    """Return the addresses of all nodes, and the ids of those that this node hears from."""
+    """Return the addresses of all nodes, those that this node hears from, and their processes."""
     nodes, peers = parts.book.addresses(), parts.peers
-    return {"nodes": nodes, "live": sorted({parts.node_id, *filter(peers.is_live, nodes)})}
+    return {
+        "nodes": nodes,
+        "live": sorted({parts.node_id, *filter(peers.is_live, nodes)}),
+        "processes": {each: parts.process_of(each) for each in nodes},
+    }
 
 
 def list_groups_with(parts: NodeParts, node_id: NodeId) -> list[GroupId]:
