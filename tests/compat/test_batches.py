@@ -13,6 +13,7 @@ import trio
 from tests.support import ROOT
 from tests.support.compat.checks import poll
 from tests.support.compat.rolling import Node
+from trioraft._features import FEATURE_LEVEL
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.time_limit(300)]
 
@@ -54,7 +55,7 @@ async def test_calls_are_batched_once_all_nodes_are_new(release: Callable[[str],
             for caller in (nodes[0], *clients):
                 nursery.start_soon(call, caller)
             await nodes[1].start(ROOT)
-        await poll(nodes, lambda seen: all(each["level"] == 5 for each in seen))
+        await poll(nodes, lambda seen: all(each["level"] == FEATURE_LEVEL for each in seen))
         assert await batched_of(*nodes, await start(0, ROOT), clients[1]) > 1.5 * CALLS
         await batched_of(*clients)
         # Retries may add to this.
@@ -70,7 +71,8 @@ async def test_an_old_node_relays_batches(release: Callable[[str], Path]) -> Non
             if not id:
                 await nodes[3].report()
                 await poll(
-                    [nodes[1], nodes[2]], lambda seen: all(each["level"] == 5 for each in seen)
+                    [nodes[1], nodes[2]],
+                    lambda seen: all(each["level"] == FEATURE_LEVEL for each in seen),
                 )
             nodes[id] = Node([id, f"{base}/{id}", *addresses], "crowd")
             await nodes[id].start(checkout)

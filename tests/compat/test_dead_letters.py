@@ -14,6 +14,7 @@ import pytest
 from tests.support import ROOT
 from tests.support.compat.checks import poll
 from tests.support.compat.rolling import Node
+from trioraft._features import FEATURE_LEVEL
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.time_limit(300)]
 
@@ -97,7 +98,7 @@ async def test_old_groups_and_their_logs_keep_the_old_rules(release: Callable[[s
         await old.stop()
         await old.start(ROOT)
         for group, summary in before.items():
-            await reach(old, group, level=5, **state_of(summary))
+            await reach(old, group, level=FEATURE_LEVEL, **state_of(summary))
 
 
 def state_of(summary: dict[str, Any]) -> dict[str, Any]:

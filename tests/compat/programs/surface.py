@@ -38,7 +38,7 @@ def describe(value: Any) -> dict[str, Any]:
 
 def names(pages: list[str]) -> dict[str, Any]:
     text = "".join(Path(page).read_text() for page in pages)
-    wanted = {*re.findall(r"^\.\. auto\w+:: (?:trioraft\.)?(\S+)", text, re.MULTILINE)}
+    wanted = {*re.findall(r"^\.\. auto\w+:: (?:trioraft\.)?([\w.]+)", text, re.MULTILINE)}
     found = {}
     for name in wanted:
         try:

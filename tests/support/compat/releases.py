@@ -18,10 +18,10 @@ from tests.support import ROOT, progress
 
 PROGRAMS: Final = ROOT / "tests/compat/programs"
 
-RELEASES: Final = ("b8069af", "39edcf2", "d51722c2")
+RELEASES: Final = ("b8069af", "39edcf2", "d51722c2", "2c3eebc6")
 """Oldest first. Add each new release here, to `LEVELS` and to docs/support.md."""
 
-LEVELS: Final = {"39edcf2": 0, "d51722c2": 4}
+LEVELS: Final = {"39edcf2": 0, "d51722c2": 4, "2c3eebc6": 5}
 """The feature level of each release whose nodes can be in one cluster with current ones."""
 
 
