@@ -19,7 +19,7 @@ from tests.support.cli.kit import G1, G2, THREE, begin, live, made_of, make_node
 from tests.support.storage.kit import entries
 from trioraft import Replicated, StorageConfig, WalStorage, command
 from trioraft._types import EntryId
-from trioraft.cli import _output, _recover
+from trioraft.cli import _output
 from trioraft.core import Configuration, HardState
 from trioraft.storage import FileStorage, PeerRecord
 from trioraft.transport import Identity, RpcServer, RpcServerConfig
@@ -81,7 +81,7 @@ def test_the_prompt_clears_the_progress_line(
     """With ``--json``, nothing else is printed between the progress and the question."""
     monkeypatch.setattr("sys.stdin", Terminal("n\n"))
     monkeypatch.setattr(_output.progress, "_width", 3)
-    assert not _recover._confirm("Begin?")
+    assert not _output.confirm("Begin?")
     assert capsys.readouterr().err == "\r   \rBegin? [y/N] "
 
 

@@ -174,3 +174,19 @@ def table(
         is_number = bool(cells) and all(isinstance(cell, int) for cell in cells)
         columns.append([text.rjust(width) if is_number else text.ljust(width) for text in texts])
     return [(indent + "  ".join(line)).rstrip() for line in zip(*columns, strict=True)]
+
+
+def confirm(question: str) -> bool:
+    """Ask the operator for confirmation.
+
+    Raises:
+        RefusedError: standard input is not a terminal.
+    """
+    if not sys.stdin.isatty():
+        raise RefusedError(
+            "nothing was changed: there is no terminal for confirmation, so pass --yes"
+        )
+    progress.clear()
+    sys.stderr.write(f"{question} [y/N] ")
+    sys.stderr.flush()
+    return sys.stdin.readline().strip().lower() in ("y", "yes")

@@ -14,7 +14,6 @@ from __future__ import annotations
 import os
 import secrets
 import shlex
-import sys
 from argparse import Namespace
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
@@ -54,6 +53,7 @@ from ._output import (
     EXIT_OK,
     EXIT_PROBLEM,
     RefusedError,
+    confirm,
     counted,
     finish,
     listed,
@@ -172,7 +172,7 @@ async def _recover(options: Namespace, paths: Sequence[str], files: Sequence[str
     lines, steps = list[str](), list[str]()
     has_stale = any(_stale(plan, local) for local in here.values())
     if not options.dry_run and (lost or has_stale or plan.recreated()):
-        if (lost or has_stale) and not options.yes and not _confirm(_question(lost)):
+        if (lost or has_stale) and not options.yes and not confirm(_question(lost)):
             raise RefusedError("nothing was changed")
         renewed, kept = await execute(plan, here, floor)
         recovered |= renewed
@@ -204,22 +204,6 @@ def _question(lost: Sequence[GroupPlan]) -> str:
     targets = {group.voters[0] for group in lost}
     who = nodes(targets) if len(targets) == 1 else f"one of {nodes(targets)}"
     return f"Re-create {counted(len(lost), 'group')} with {who} as the only member?"
-
-
-def _confirm(question: str) -> bool:
-    """Ask the operator for confirmation.
-
-    Raises:
-        RefusedError: standard input is not a terminal.
-    """
-    if not sys.stdin.isatty():
-        raise RefusedError(
-            "nothing was changed: there is no terminal for confirmation, so pass --yes"
-        )
-    progress.clear()
-    sys.stderr.write(f"{question} [y/N] ")
-    sys.stderr.flush()
-    return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
 # --- the inputs -----------------------------------------------------------------------------------

@@ -343,6 +343,9 @@ class WentAstray:
     other voter can.
     """
 
+    is_withdrawn: bool = False
+    """Undoes an earlier event: the state machine continues with its own state."""
+
 
 @attrs.define
 class LeaderWanted:

@@ -229,6 +229,12 @@ class Applier:
         self.wake_parked()
         self._proposals.abandon_from(0, str(reason))
 
+    def resume(self) -> None:
+        """Undo `halt`. Entries have been queued meanwhile, so none is skipped."""
+        self.halted = None
+        self._advance(self.applied_index)
+        self.wake()
+
     @property
     def is_patient(self) -> bool:
         """Whether a running query is exempt from the request timeout."""

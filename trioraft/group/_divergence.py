@@ -14,7 +14,8 @@ The leader runs each comparison *round* (`DivergenceDetector`):
    an attribute added by an upgrade, is not a difference.
 4. A replica that differs from an agreeing majority of voters has diverged ("astray" in
    identifiers). It is notified, emits an event and repairs itself. If no majority agrees, the state
-   machine is nondeterministic: an event is emitted and nothing stops.
+   machine is nondeterministic: an event is emitted and nothing stops. An operator can then have the
+   followers adopt the leader's state (`ReplicaRepair.adopt`).
 
 Repair (`ReplicaRepair`):
 
@@ -51,7 +52,7 @@ import trio
 
 from .._errors import GroupStoppedError, RaftError, ReplicaDiffersError, StorageError
 from .._machine import Digest
-from .._types import NEVER, EntryId, Index, Member, Millis, NodeId
+from .._types import NEVER, EntryId, Index, Member, Millis, NodeId, Term
 from ..core import Role, StateWanted, TransferLeadership, WentAstray
 from ..observe import DigestFailed, ReplicaDiffers, ReplicaHealed, ReplicasDisagree
 from ..sessions import Waiter
@@ -59,11 +60,20 @@ from ..wire import Comparison, ComparisonStep
 from ._context import Shared
 from ._views import IndexPassedError, ViewRequest
 from .snapshots._restoring import MadeDigest, defines, is_compared, run_in_thread
-from .snapshots._taking import HANGING_SECONDS, LimiterSlot, SnapshotTaker, condense, judge
+from .snapshots._taking import HANGING_SECONDS, LimiterSlot, SnapshotTaker, Verdict, condense, judge
 
 # The first and the longest interval between snapshot requests, in election timeouts.
 _RETRY_MIN: Final = 2
 _RETRY_MAX: Final = 64
+
+
+@attrs.define(eq=False)
+class _Choice:
+    """An operator's choice of the state of the leader of one term."""
+
+    leader: NodeId
+    term: Term
+    is_withdrawn: bool = False
 
 
 class ReplicaRepair:
@@ -75,7 +85,7 @@ class ReplicaRepair:
         self._key, self._machine, self._core = shared.key, shared.machine, shared.core
         self._applier, self._host, self._inbox = shared.applier, shared.host, shared.inbox
         self._taker, self._tasks = taker, shared.tasks
-        self._is_supported = defines(shared.machine, "snapshot") and defines(
+        self.is_supported: Final = defines(shared.machine, "snapshot") and defines(
             shared.machine, "restore"
         )
         self.difference: ReplicaDiffers | None = None
@@ -86,6 +96,9 @@ class ReplicaRepair:
         """When `work` must next be called, even without an event."""
         self._interval = _RETRY_MIN
         self._served: tuple[Member, ...] = ()
+        self.choice: _Choice | None = None
+        """Set if this replica is halted for `adopt`, and not because a majority differs."""
+        self._healed: ReplicaDiffers | None = None  # the last difference that was repaired
 
     # --- the diverged replica ---------------------------------------------------------------------
 
@@ -107,10 +120,40 @@ class ReplicaRepair:
         )
         ending = (
             "it has been repaired"
-            if self._is_supported
+            if self.is_supported
             else f"the node is restarted: {type(self._machine).__name__} has no restore()"
         )
         self._applier.halt(ReplicaDiffersError(f"{text} {ending}"))
+
+    async def adopt(
+        self, choice: _Choice, difference: ReplicaDiffers, digests: Mapping[str, bytes]
+    ) -> bool:
+        """Repair this replica from one leader only, and return whether that has succeeded.
+
+        The next leader may have a state that the operator has rejected, and restoring that could
+        give it a majority. So if the leader changes, this replica resumes with its own state.
+
+        *Cancellation:* it resumes too, unless the snapshot is already installed.
+        """
+        if self.difference is None and self._holds(choice):
+            self.begin(difference, digests, ())
+            self.choice = choice
+        awaited = self.difference  # a new majority may have started the repair already
+        if awaited is None or not self._holds(choice):
+            await trio.lowlevel.checkpoint()
+            return False
+        try:
+            while self.difference is awaited and not self._applier.is_closed():
+                self._inbox.wake()
+                await trio.sleep(self._host.timing.heartbeat_interval / 1000)
+        finally:
+            choice.is_withdrawn = True
+            self._inbox.wake()
+        return self._healed is awaited
+
+    def _holds(self, choice: _Choice) -> bool:
+        core = self._core
+        return not choice.is_withdrawn and (core.leader, core.term) == (choice.leader, choice.term)
 
     def work(self, now: Millis) -> None:
         """Advance the repair of this replica."""
@@ -119,13 +162,20 @@ class ReplicaRepair:
         core = self._core
         if self._applier.halted is None:
             healed = ReplicaHealed(self._key.group_id, core.snapshot)
-            self.difference, self.deadline = None, NEVER
+            self._healed = self.difference
+            self.difference, self.choice, self.deadline = None, None, NEVER
             self._host.announcer.announce(healed)
             if core.leader is not None and core.role is not Role.LEADER:
                 leader = core.configuration.member(core.leader)
                 self._host.send_comparison(
                     self._key, Comparison(core.me, leader, ComparisonStep.HEALED, core.snapshot)
                 )
+        elif self.choice is not None and not self._holds(self.choice):
+            self.deadline = NEVER
+            if not (core.applying.is_restoring or self._applier.is_restoring):
+                self.difference = self.choice = None
+                core.step(WentAstray(is_withdrawn=True), now)
+                self._applier.resume()
         elif now >= self.deadline:
             core.step(WentAstray(), now)
             self._ask(now)
@@ -140,7 +190,7 @@ class ReplicaRepair:
             self._inbox.put_request(TransferLeadership(Waiter(), target))
         elif core.leader is not None and self._applier.is_idle and not self._taker.is_writing:
             self._interval = min(2 * self._interval, _RETRY_MAX)
-            if self._is_supported:
+            if self.is_supported:
                 self._host.send_comparison(
                     self._key, self._want(core.configuration.member(core.leader))
                 )
@@ -218,7 +268,16 @@ class _Round:
     ask_again_at: Millis = 0
     answers: dict[Member, Comparison] = attrs.Factory(dict)
     has_news: bool = False
-    is_judged: bool = False
+    verdict: Verdict | None = None
+
+    @property
+    def is_judged(self) -> bool:
+        return self.verdict is not None
+
+    @property
+    def states(self) -> dict[NodeId, dict[str, bytes]]:
+        """The digests of the replicas that have sent any."""
+        return {member.node_id: e.digests for member, e in self.answers.items() if e.digests}
 
 
 class DivergenceDetector:
@@ -261,8 +320,9 @@ class DivergenceDetector:
         """Start a round if one is due, and evaluate responses. Called after applying entries, as
         requested by `has_work`, `deadline` and `due_uses`.
         """
-        # Poll, because no event signals that a diverged replica's node is live again.
-        self.has_work = bool(self._diverged_nodes)
+        # Poll, because no event signals that a diverged replica's node is live again, or that a
+        # choice has ended.
+        self.has_work = bool(self._diverged_nodes) or self._repair.choice is not None
         self._repair.work(now)
         if self._is_supported:
             self._compare(now)
@@ -344,6 +404,51 @@ class DivergenceDetector:
         """Record a difference in the group's directory, for later diagnosis."""
         with contextlib.suppress(StorageError):  # already reported, and will be detected again
             await self._log.snapshots.note_difference(str(found))
+
+    # --- for an operator --------------------------------------------------------------------------
+
+    @property
+    def can_repair(self) -> bool:
+        """Whether the state machine can be compared and restored."""
+        return self._is_supported and self._repair.is_supported
+
+    def describe(self) -> str | None:
+        """Return the known difference, with the remedy if it needs an operator."""
+        if self.disagreement is None:
+            return next(map(str, self.astray.values()), None)
+        if not self.can_repair:
+            return str(self.disagreement)
+        return (
+            f"{self.disagreement}. Fix the cause, and then choose whose state to keep:"
+            f" `trioraft repair {self._key.group_id} --keep NODE`"
+        )
+
+    async def compare_now(self) -> tuple[Verdict, dict[NodeId, dict[str, bytes]]] | None:
+        """Run a round after any open one. Return its verdict and the digests, or None unless this
+        replica leads throughout.
+        """
+        core, term, mine = self._core, self._core.term, None
+        await trio.lowlevel.checkpoint()
+        while mine is None or mine.verdict is None:
+            is_running = self._applier.halted is None and not self._applier.is_closed()
+            if (core.role, core.term) != (Role.LEADER, term) or not (
+                is_running and self.can_repair
+            ):
+                return None
+            if self._round is None or self._round.is_judged:
+                mine = self._begin_round(self._host.now())
+                self._work_again()
+            await trio.sleep(self._host.timing.heartbeat_interval / 1000)
+        return mine.verdict, mine.states
+
+    async def adopt(self, leader: NodeId, term: Term, digests: Mapping[str, bytes]) -> bool:
+        """See `ReplicaRepair.adopt`. `digests` are the leader's, of the differing parts."""
+        me, at = self._core.me, self._answered or self._core.log.last
+        difference = self._difference(me, at, self._agreed.get(me, 0), digests)
+        self._answered, self.has_work = None, True
+        if is_adopted := await self._repair.adopt(_Choice(leader, term), difference, digests):
+            self.disagreement = None  # from when this replica was the leader
+        return is_adopted
 
     # --- as a member ------------------------------------------------------------------------------
 
@@ -469,11 +574,15 @@ class DivergenceDetector:
             ) and len(self._core.configuration.members()) > 1:
                 self._due = self._host.comparison_pace.book(now, now + self._pause, self._seconds)
         elif now >= self._due:
-            self._due = NEVER
-            self._round = _Round(
-                self._core.log.last, now + _ROUND_TIMEOUT * self._host.timing.election_timeout
-            )
-            self._ask(self._round, self._members(), now)
+            self._begin_round(now)
+
+    def _begin_round(self, now: Millis) -> _Round:
+        self._due = NEVER
+        current = self._round = _Round(
+            self._core.log.last, now + _ROUND_TIMEOUT * self._host.timing.election_timeout
+        )
+        self._ask(current, self._members(), now)
+        return current
 
     def _members(self) -> list[Member]:
         return [self._core.me, *self._core.other_members()]
@@ -494,7 +603,6 @@ class DivergenceDetector:
             if member not in current.answers and self._is_live(member, now)
         ]
         if not owing or current.is_judged or now >= current.until:
-            current.is_judged = True
             self._judge(current, now)
             self._work_again()  # the state may have changed since the digests were taken
             if not owing:
@@ -518,10 +626,7 @@ class DivergenceDetector:
             member: max(self._agreed.get(member, 0), answer.agreed)
             for member, answer in current.answers.items()
         }
-        verdict = judge(
-            self._core.configuration,
-            {member.node_id: answer.digests for member, answer in current.answers.items()},
-        )
+        verdict = current.verdict = judge(self._core.configuration, current.states)
         for node_id in verdict.agreeing:
             self._agreed[members[node_id]] = current.at.index
             self._diverged_nodes.pop(node_id, None)

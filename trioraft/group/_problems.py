@@ -236,8 +236,7 @@ def explain(replica: Components, trouble: Trouble, now: Millis) -> str:
         case Trouble.MACHINE:
             text = f"{replica.backlog.describe()}: reduce the request rate"
         case Trouble.MEMBER_DIFFERS if agreement is not None:
-            found = agreement.disagreement or next(iter(agreement.astray.values()), None)
-            text = None if found is None else str(found)
+            text = agreement.describe()
         case Trouble.TWO_GROUPS:
             found_texts = (core.mismatch_with(node_id, now) for node_id in core.mismatches)
             text = next(filter(None, found_texts), None)

@@ -5,10 +5,11 @@
     repairs.v1                      the journal
     set-aside/
       {time}-group-{id}/            one replica's `snapshots/`, `logs/` and `databases/`
+      {time}-group-{id}.backup      a copy of a state, from before ``repair --keep``
       wal/, group-{id}/wal/         log files, under their former paths
 
 A repair is journaled before its group is asked to remove the replica, so a restart resumes it.
-Files are only ever renamed. A log file may also hold other groups, so the cleaner moves it, once
+Its files are only renamed. A log file may also hold other groups, so the cleaner moves it, once
 none of them needs it.
 """
 
@@ -31,8 +32,10 @@ import trio
 
 from .._errors import StorageError
 from .._types import PLACED_IDS, GroupId
+from ..wire import BackupHead, BackupWriter, GroupCopy
+from ._contract import SnapshotReader
 from ._disk import Disk, RealDisk
-from ._folder import translated
+from ._folder import Folder, translated
 from ._group_files import group_directory_name
 from ._segment_files import LOGS_DIRECTORY
 from ._snapshot_files import SNAPSHOT_DIRECTORY
@@ -48,6 +51,8 @@ SET_ASIDE: Final = "set-aside"
 MACHINE_DIRECTORY: Final = "databases"
 """Contains a subdirectory for each group whose state machine keeps files in the node's directory.
 """
+
+_CHUNK_BYTES: Final = 256 << 10
 
 JOURNAL_NAME: Final = "repairs.v1"
 
@@ -96,6 +101,7 @@ class SetAside:
         self._disk, self._base_dir, self._logs = disk, base_dir, logs
         self._journal = posixpath.join(base_dir, JOURNAL_NAME)
         self.path: Final = posixpath.join(base_dir, SET_ASIDE)
+        self._copies = Folder(disk, self.path)
         self.repairs: dict[tuple[GroupId, int], Repair] = {}
         """The journal, by group and start time."""
         self._log_ends: dict[GroupId | None, int] = {}
@@ -193,6 +199,25 @@ class SetAside:
                     # NB: in one step, because a database is inconsistent without its journal.
                     await move_file(disk, source, posixpath.join(folder, MACHINE_DIRECTORY))
                     await disk.sync_directory(posixpath.dirname(source))
+
+    async def copy(self, head: BackupHead, group: GroupCopy, snapshot: SnapshotReader) -> str:
+        """Write a snapshot to a durable backup file, and return its path.
+
+        Raises:
+            StorageError: ``full``, ``io``.
+        """
+        with translated(self.path):
+            await self._disk.make_directory(self.path)  # the operator may remove it at any time
+        name = f"{head.time}-{group_directory_name(group.key.group_id)}.backup"
+        file, writer = await self._copies.create(name), BackupWriter()
+        try:
+            await file.append(writer.begin(head) + writer.begin_group(group))
+            for offset in range(0, snapshot.size, _CHUNK_BYTES):
+                await file.append(writer.add_piece(await snapshot.read(offset, _CHUNK_BYTES)))
+            await file.append(writer.end_group() + writer.finish())
+            return await file.commit()
+        finally:
+            await file.discard()  # noqa: ASYNC102  # `discard` also works when cancelled
 
     async def sizes(self, group_ids: Iterable[GroupId]) -> tuple[dict[GroupId, int], int] | None:
         """Return the size of each group's own files and the free space, in bytes, or None on a

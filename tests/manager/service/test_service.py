@@ -145,6 +145,8 @@ OPERATOR = {"ops": Rights({"read", "operate"}), "shop": Rights({"read"}, groups=
     [
         ("new", "transfer", 7, "client 'new' has no right to operate on node 1, which 'transfer'"),
         ("new", "snapshot", 7, "right to operate"),
+        ("new", "keep-state", 7, "right to operate"),
+        ("ops", "adopt-state", 7, "only a node"),
         ("shop", "group", 8, "client 'shop' may only access these groups on node 1: 7"),
         ("shop", "group", [7], "may only access these groups"),
         ("shop", "status", None, "may only access these groups"),

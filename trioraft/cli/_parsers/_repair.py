@@ -166,7 +166,7 @@ def _add_fsck(commands: Commands) -> None:
 
 
 def _add_repair(commands: Commands) -> None:
-    text = "rebuild a running node's corrupt replicas from the other nodes"
+    text = "rebuild a running node's corrupt replicas, or make diverged ones agree"
     parser = add_online(commands, "repair", "_repair:repair", text)
     parser.add_argument(
         "groups",
@@ -175,17 +175,28 @@ def _add_repair(commands: Commands) -> None:
         metavar="GROUP",
         help="a group's id or name (default: all corrupt replicas on the node)",
     )
-    parser.add_argument(
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument(
         "--abandon",
         action="store_true",
         help="set a corrupt replica aside although it is the group's last one",
+    )
+    mode.add_argument(
+        "--keep",
+        type=int,
+        action=Once,
+        metavar="NODE",
+        help="if no majority of the group's replicas agrees, give all of them this node's state",
+    )
+    parser.add_argument(
+        "--yes", action="store_true", help="with --keep, do not ask for confirmation"
     )
     parser.add_argument(
         "--timeout",
         type=timeout,
         default=60.0,
         metavar="SECONDS",
-        help="how long to follow the repair, which continues afterwards (default: 60)",
+        help="how long to wait. Without --keep, the repair continues afterwards (default: 60)",
     )
 
 

@@ -5,5 +5,6 @@
 - `_health`: decides from a survey whether a group can do without this node's replica.
 - `_leader`: the membership changes that a group's leader makes for another node's repair.
 - `_requests`: the service methods behind ``trioraft repair``.
+- `_keeping`: gives all replicas the state that an operator chooses, if no majority agrees.
 - `_problems`: the wording for the status.
 """

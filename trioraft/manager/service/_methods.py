@@ -22,6 +22,7 @@ from ..admin._report import group_rankings, node_report
 from ..admin._stopping import ok_to_stop
 from ..admin._survey import replica_states
 from ..courier import deliver
+from ..repair._keeping import MEMBER_METHODS, keep_state
 from ..repair._leader import readmit_replica, release_replica
 from ..repair._requests import repair_progress, request_repair
 from . import _backup, _doubts, _groups, _letters, _named, _nodes, _objects, _reads
@@ -71,6 +72,11 @@ METHODS: Final[dict[str, Method]] = {
     "repair-progress": Method(repair_progress, "read"),
     "release-replica": Method(release_replica, "operate", of_group=True, is_for_nodes=True),
     "readmit-replica": Method(readmit_replica, "operate", of_group=True, is_for_nodes=True),
+    "keep-state": Method(keep_state, "operate", of_group=True),
+    **{
+        name: Method(run, "operate", of_group=True, is_for_nodes=True)
+        for name, run in MEMBER_METHODS.items()
+    },
     "admit": Method(lambda parts, node: parts.join_requests.admit(node), "operate"),
     "cancel-admission": Method(lambda parts, node: parts.join_requests.cancel(node), "operate"),
     "waiting-nodes": Method(lambda parts: dict(parts.join_requests.waiting()), "read"),
