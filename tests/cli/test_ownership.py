@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.support.cli.kit import make_rich_directory, run, state_of
+from tests.support.cli.kit import make_rich_directory, run
 from tests.support.disasters.site import open_site
 from trioraft import StorageError
 from trioraft.storage import FileStorage, Renewal, WalStorage
@@ -92,12 +92,12 @@ def test_other_files_of_root_are_not_given_away(node, tmp_path):
     assert USER not in owners(outside) | owners(node / "key.pem")
 
 
-def test_root_does_not_write_through_a_link(node, tmp_path):
+def test_root_gives_nothing_away_through_a_link(node, tmp_path):
     (node / "wal").symlink_to((node / "wal").rename(tmp_path / "outside"))
-    before = state_of(tmp_path)
+    (tmp_path / "outside/key.pem").touch()
     ran = run("recover", node, *RECOVER)
-    assert (ran.code, "sudo -u '#1234'" in ran.err) == (1, True)
-    assert state_of(tmp_path) == before
+    assert (ran.code, "to user 1234 with `chown`" in ran.err) == (0, True)
+    assert USER not in owners(tmp_path / "outside/key.pem")
 
 
 def test_root_does_not_empty_an_unfinished_directory_through_a_link(node, tmp_path):

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from .._errors import StorageError
-from ._output import RefusedError
+from ._output import RefusedError, print_stderr
 
 _STORAGE_NAME: Final = re.compile(
     r"(lock|node\.toml|wal|group-\d+|databases|set-aside|unfinished|\w+\.v\d+)(\..*tmp)?"
@@ -33,7 +33,7 @@ def left_to_owners(directories: Iterable[str], *, like: str | None = None) -> It
         like: the directory whose owner gets a missing one, unless its parent belongs to a user.
 
     Raises:
-        RefusedError: root would write through a link. Nothing was changed.
+        RefusedError: root would delete files through a link. Nothing was changed.
         StorageError: ``unwritable``.
     """
     if not hasattr(os, "geteuid") or os.geteuid() != 0:
@@ -104,15 +104,21 @@ def _entries(path: Path) -> Iterator[tuple[Path, int]]:
 
 def _check_links(path: Path, owner: os.stat_result) -> None:
     entries = [entry for entry, _ in _entries(path)]
-    if path / "unfinished" / "new-directory" in entries:  # it will be emptied, whatever it holds
+    if is_emptied := path / "unfinished" / "new-directory" in entries:  # whatever it holds
         entries = [*path.rglob("*")]
     for entry in entries:
         is_followed = entry.is_symlink() and entry != path / "lock"
-        if is_followed and not Path(os.path.realpath(entry)).is_relative_to(path):
+        if not is_followed or (target := Path(os.path.realpath(entry))).is_relative_to(path):
+            continue
+        if is_emptied:
             raise RefusedError(
                 f"nothing was changed: {entry} is a link out of another user's directory, which"
                 f" root does not follow. Run the command as the owner: sudo -u '#{owner.st_uid}'"
             )
+        print_stderr(
+            f"trioraft: warning: {entry} is a link, so new files in {target} will belong to root."
+            f" Give them to user {owner.st_uid} with `chown` before you start the node"
+        )
 
 
 def _hand_over(path: Path, owner: os.stat_result) -> None:
