@@ -17,7 +17,7 @@ level  adds
        timers that are due in the past, the marks of unavailable participants, the counters and
        ephemeral keys of maps, revoked locks, rejected jobs and logged sizes of queues, batches and
        call numbers
-6      the directory's record of nodes that host only named groups
+6      the directory's records of stalled moves, and of nodes that host only named groups
 =====  =============================================================================================
 
 A released level never changes, because entries must replay under the level they were logged at.
@@ -106,3 +106,5 @@ TTL_LEVEL: Final = 5
 
 NAMED_ONLY_LEVEL: Final = 6
 """The group directory records the nodes that host only named groups."""
+STALLS_LEVEL: Final = 6
+"""The group directory records stalled moves, and keeps a move when one of its nodes restarts."""

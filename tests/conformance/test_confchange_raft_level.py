@@ -110,7 +110,7 @@ def tell_add(case: Case) -> None:
     new = replica.raft.configuration.member(2)
     assert (sorted(replica.raft.configuration.learners), replica.raft.commit_index) == ([2], 2)
     replica.step(AppendEntriesReply(new, Member(1), 1, 0, rejected=2))
-    replica.step(AppendEntriesReply(new, Member(1), 1, 2))
+    replica.step(AppendEntriesReply(new, Member(1), 1, 2, applied=2))
     assert [sets_of(replica.raft.configuration)] == told_configurations(case)
     assert replica.raft.commit_index == 2
     replica.step(AppendEntriesReply(new, Member(1), 1, 3))

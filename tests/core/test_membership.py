@@ -65,9 +65,8 @@ def change(
 
 
 def accept(raft: Raft, node_id: int, match: int, now: int = 0) -> None:
-    raft.step(
-        AppendEntriesReply(raft.configuration.member(node_id), raft.me, raft.term, match), now
-    )
+    member, applied = raft.configuration.member(node_id), min(match, raft.commit_index)
+    raft.step(AppendEntriesReply(member, raft.me, raft.term, match, applied=applied), now)
 
 
 def configuration_entry(index: int, term: int, configuration: Configuration) -> Entry:
@@ -382,6 +381,7 @@ def test_promotion_respects_promotion_lag_max() -> None:
     assert kinds(turns) == ["learner_behind"]
     accept(leader, 4, 3)
     change(leader, 1, 2, 3, 4)
+    accept(leader, 4, 3)
     assert kinds(turns) == ["7@1"]
 
 
@@ -403,6 +403,7 @@ def test_node_liveness_covers_a_learner_that_responded_and_is_attached() -> None
     leader.step(HeartbeatReply(N4, N1, 1, 2), 50 * E)
     turns.settle(50 * E)
     change(leader, 1, 2, 3, 4, now=51 * E - 1)
+    accept(leader, 4, 2, 51 * E - 1)
     assert kinds(turns) == ["3@1"]
 
 
@@ -453,7 +454,7 @@ def test_a_learner_is_promoted_as_soon_as_its_node_returns() -> None:
     liveness[4] = 0
     accept(leader, 2, 2, 5 * E)
     turns.settle(5 * E)
-    leader.step(HeartbeatReply(N4, N1, 1, 1), 5 * E - 1)
+    leader.step(HeartbeatReply(N4, N1, 1, 1, applied=1), 5 * E - 1)
     assert str(leader.configuration) == "(1 2 3 4)", "heard"
     leader, turns = make_leader(liveness=liveness)
     change(leader, 1, 2, 3, 4)
@@ -498,7 +499,7 @@ def test_MB_3_a_multi_step_change_blocks_other_changes() -> None:
     commit(leader, turns, 2)
     change(leader, 1, 2, token="second")
     assert kinds(turns) == ["change_pending"]
-    leader.step(AppendEntriesReply(leader.configuration.member(5), N1, 1, 3), 0)
+    accept(leader, 5, 3)
     assert leader.configuration.is_joint
     commit(leader, turns, 2, 5)
     assert str(leader.configuration) == "(1 2 5) learners (4)"

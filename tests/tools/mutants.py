@@ -455,8 +455,16 @@ MUTANTS: Final = (
     Mutant(
         "silent-member-gets-a-vote",
         "an unreachable voter is added, and the next failure stops the group",
-        "core/_membership.py",
-        "if match == 0 or match + replica.config.promotion_lag_max < last:",
+        "core/_promotion.py",
+        "if (error := replication_error(replica, progress, now)) is not None:",
+        "if False:",
+        is_safety=False,
+    ),
+    Mutant(
+        "stopped-member-gets-a-vote",
+        "a replica that stores the log but cannot apply it replaces one that works",
+        "core/_promotion.py",
+        "if progress.applied < needed:",
         "if False:",
         is_safety=False,
     ),

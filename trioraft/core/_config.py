@@ -141,7 +141,7 @@ class GroupConfig:
     """
 
     promotion_lag_max: int = attrs.field(default=4096, validator=whole(0, 1 << 30))
-    """A learner can be promoted to voter when it is at most this many entries behind the leader."""
+    """A learner is promoted only if its log is at most this many entries behind the leader's."""
 
     lease_reads: bool = attrs.field(default=False, validator=truth)
     """Enables `read(level="lease")`. Use the same value on all members. When enabled, a replica

@@ -11,9 +11,9 @@ one is committed:
 3. The joint configuration is replaced by the target, if necessary by the next leader
    (`leave_committed_joint`).
 
-Between steps, the leader's state holds a `Change`. It fails if a new voter is unresponsive for ten
-election timeouts; a responsive one may take any time to catch up. The leader does not wait for
-nodes that remain learners or are being removed.
+Between steps, the leader's state holds a `Change`. `_promotion` decides when a new voter has caught
+up, and when the change fails. The leader does not wait for nodes that remain learners or are being
+removed.
 
 **Removed replicas.** A removed replica receives no more entries, so it may not learn of its
 removal. When it requests votes or acts as leader, any replica that knows of the removal responds
@@ -37,7 +37,7 @@ replica sends the same message to a leader that still addresses it by its former
 
 from __future__ import annotations
 
-from operator import itemgetter
+from collections.abc import Iterable
 from typing import Any, Final
 
 from .._errors import ChangeRefusedError, RaftError, TransferRefusedError
@@ -66,12 +66,17 @@ from ._messages import (
     Removed,
     RequestVote,
 )
-from ._progress import Progress
+from ._progress import Progress, send_commit
+from ._promotion import (
+    promotion_error,
+    replication_error,
+    silent_at,
+    stall_error,
+    track,
+    why_not_promoted,
+)
 from ._replica import Replica
 from ._roles import Change, Leader, RoleState, become_follower, new_progress
-
-_LEARNER_TIMEOUTS = 10
-"""How many election timeouts a change waits for an unresponsive new voter."""
 
 
 def on_change_members(replica: Replica, state: Leader, event: ChangeMembers, now: Millis) -> None:
@@ -81,11 +86,16 @@ def on_change_members(replica: Replica, state: Leader, event: ChangeMembers, now
         _check_ready(replica, state, event)
         # Reject an invalid target up front, even if reaching it would take several steps.
         next_configuration(configuration, target, _next_entry(replica))
-        for node_id in sorted(target.voters & configuration.learners):
+        learners = [state.members[each] for each in sorted(target.voters & configuration.learners)]
+        for progress in learners:
+            track(replica, progress, now)
+        for progress in learners:
             # A mismatched replica may have rejoined since. If not, that is soon detected again.
-            had_mismatch = replica.mismatches.pop(node_id, None) is not None
-            error = _promotion_error(replica, state.members[node_id], now)
+            had_mismatch = replica.mismatches.pop(progress.member.node_id, None) is not None
+            error = replication_error(replica, progress, now)
             if error is not None and not had_mismatch:
+                # Otherwise the others would seem to stall while this one catches up.
+                _poll(replica, (each for each in learners if each is not progress))
                 raise error
     except RaftError as error:
         replica.refused.append((event.token, error))
@@ -93,7 +103,9 @@ def on_change_members(replica: Replica, state: Leader, event: ChangeMembers, now
     if target == Target.of(configuration):
         replica.answered += ((event.token, configuration.index),)
         return
-    state.change = Change(event.token, target)
+    state.change = Change(event.token, target, replica.log.commit_index, now)
+    for progress in learners:
+        progress.forget_applied()  # it may have stopped or diverged since its last report
     strangers = target.voters - {*configuration.members()}
     if strangers:
         learning = Target(configuration.voters, configuration.learners | strangers)
@@ -141,56 +153,11 @@ def _check_ready(replica: Replica, state: Leader, event: ChangeMembers) -> None:
         )
 
 
-def _promotion_error(
-    replica: Replica, progress: Progress, now: Millis
-) -> ChangeRefusedError | None:
-    """Return the reason why a learner cannot be promoted yet, or None if it can."""
-    text = replica.mismatch_with(progress.member.node_id, now)
-    if text is not None:
-        return ChangeRefusedError(
-            "mismatch", f"{text}. The node remains a learner; retry afterwards"
-        )
-    if _heard_until(replica, progress, replica.timing.election_timeout, now) <= now:
-        return _silent(progress)
-    match, last = progress.match, replica.log.last_index
-    # A member that has acknowledged nothing in this term may not exist at all, however short the
-    # log is.
-    if match == 0 or match + replica.config.promotion_lag_max < last:
-        text = (
-            f"node {progress.member.node_id} has {match} of {last} entries and remains a learner;"
-            " retry when it has caught up"
-        )
-        return ChangeRefusedError("learner_behind", text)
-    return None
-
-
-def _silent(progress: Progress) -> ChangeRefusedError:
-    text = (
-        f"node {progress.member.node_id} is not responding and remains a learner: check that it"
-        " is running, that its address is correct and that it has added the group, then retry"
-    )
-    return ChangeRefusedError("learner_silent", text)
-
-
-def _heard_until(replica: Replica, progress: Progress, patience: Millis, now: Millis) -> Millis:
-    """Return until when a member counts as responsive if it sends nothing more.
-
-    An attached member that has acknowledged entries is responsive while its node is live. So is a
-    member that is receiving a snapshot, because the end of the transfer is always reported.
-    """
-    is_covered = (
-        progress.match > 0
-        and not progress.is_detached
-        and now < replica.live_until(progress.member.node_id)
-    )
-    return (now if is_covered or progress.is_streaming else progress.contact) + patience
-
-
 # Later steps of a change
 
 
 def continue_change(replica: Replica, state: Leader, now: Millis) -> None:
-    """Take the next step of a change if possible, or fail it if a new voter has timed out.
+    """Take the next step of a change if possible, or fail it if a new voter has stalled.
 
     Called when the commit index advances, when a member responds, and at the change's deadline.
     """
@@ -205,36 +172,53 @@ def continue_change(replica: Replica, state: Leader, now: Millis) -> None:
         state.members[node_id]
         for node_id in sorted(change.target.voters - replica.configuration.voters)
     ]
-    errors = [
-        error
-        for progress in newcomers
-        if (error := _promotion_error(replica, progress, now)) is not None
-    ]
+    errors = dict[Progress, ChangeRefusedError]()
+    for progress in newcomers:
+        if progress.promotion and progress.promotion.match < change.needed <= progress.match:
+            change.poll_at = now  # it has just received what it must apply
+        track(replica, progress, now)
+        if (error := promotion_error(replica, progress, change.needed, now)) is not None:
+            errors[progress] = error
     if not errors:
         _go_towards_target(replica, state, change, now)
         return
-    patience = _LEARNER_TIMEOUTS * replica.timing.election_timeout
-    change.deadline, progress = min(
-        ((_heard_until(replica, progress, patience, now), progress) for progress in newcomers),
-        key=itemgetter(0),
-    )
-    state.due = min(state.due, change.deadline)
-    final = next((error for error in errors if error.kind == "mismatch"), None)
-    if final is not None or now >= change.deadline:
+    timing, waited = replica.timing, now - change.begun
+    final = next((error for error in errors.values() if error.kind == "mismatch"), None)
+    # A learner that stalled in an earlier request gets the time to report that it has recovered.
+    if final is None and waited >= timing.election_timeout:
+        final = next(filter(None, (stall_error(replica, each, now) for each in errors)), None)
+    if final is not None:
         state.change = None
-        replica.refused.append((change.token, final or _silent(progress)))
+        replica.refused.append((change.token, final))
+        return
+    if now >= change.poll_at:
+        # Back off, so that a small group moves in milliseconds and a slow one costs little.
+        change.poll_at = now + min(1 + waited // 4, timing.heartbeat_interval)
+        _poll(replica, newcomers)
+    timeouts = (silent_at(replica, progress, now) for progress in errors)
+    change.deadline = min(each for each in (change.poll_at, *timeouts) if each > now)
+    state.due = min(state.due, change.deadline)
+
+
+def _poll(replica: Replica, learners: Iterable[Progress]) -> None:
+    """Request the applied index of the learners that have entries."""
+    for progress in learners:
+        if progress.match > 0:
+            send_commit(replica, progress)
 
 
 def why_not_changed(replica: Replica, now: Millis) -> str | None:
-    """Explain which node a membership change is waiting for, for callers that time out. Return None
-    if it is not waiting for one.
+    """Explain which node a membership change is waiting for, or has just failed for. Return None if
+    there is none.
     """
-    state = replica.state
-    if not isinstance(state, Leader) or state.change is None:
-        return None
-    newcomers = sorted(state.change.target.voters & replica.configuration.learners)
-    errors = (_promotion_error(replica, state.members[node_id], now) for node_id in newcomers)
-    return next((str(error) for error in errors if error is not None), None)
+    state, stall = replica.state, why_not_promoted(replica, now)
+    if stall is not None or not isinstance(state, Leader) or state.change is None:
+        return stall
+    for node_id in sorted(state.change.target.voters & replica.configuration.learners):
+        error = promotion_error(replica, state.members[node_id], state.change.needed, now)
+        if error is not None:
+            return str(error)
+    return None
 
 
 def _go_towards_target(replica: Replica, state: Leader, change: Change, now: Millis) -> None:

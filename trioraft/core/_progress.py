@@ -113,6 +113,23 @@ class Window:
         self.free_to(NEVER)
 
 
+@attrs.define
+class Promotion:
+    """How far a learner that is to become a voter has come; see `_promotion.track`."""
+
+    goal: Index
+    """The commit index at the first request. Receiving the log up to it counts as progress."""
+    begun: Millis
+    advanced_at: Millis
+    tracked_at: Millis
+    expiry: Millis = 0
+    match: Index = 0
+    applied: Index = 0
+    is_running: bool = False
+    transfer_time: Millis = 0
+    """The total duration of its snapshot transfers."""
+
+
 class ProgressState(Enum):
     PROBE = "probe"
     REPLICATE = "replicate"
@@ -173,6 +190,8 @@ class Progress:
     """The index in the last `CommitNotice`. It may be lost, so it is not part of `commit_sent`."""
     applied: Index = 0
     """The applied index that the member last reported."""
+    promotion: Promotion | None = None
+    """Set once a membership change has waited for this member."""
     round_heard: int = 0
     """The latest read round that the member has acknowledged."""
     binds: Millis = 0
@@ -378,6 +397,10 @@ class Progress:
             self.commit_sent = 0
         self.commit_known, self.applied = commit, applied
         return has_forgotten
+
+    def forget_applied(self) -> None:
+        """Discard the reported applied index, so that only a new report counts."""
+        self.applied = 0
 
     def settle(self, now: Millis) -> None:
         """After a response, start or stop the retransmission timer according to what is

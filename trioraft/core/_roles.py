@@ -193,8 +193,13 @@ class Change:
 
     token: Any
     target: Target
+    needed: Index
+    """The commit index at the request. New voters must have applied the log up to it."""
+    begun: Millis
+    poll_at: Millis = 0
+    """When the leader next requests the applied indexes of the new voters."""
     deadline: Millis = NEVER
-    """When the leader next checks that the new voters are still responsive."""
+    """When the leader next checks the new voters."""
 
 
 @attrs.define(eq=False)

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from .._errors import (
+    ChangeRefusedError,
     EntryTooLargeError,
     NotLeaderError,
     OutcomeUnknownError,
@@ -645,7 +646,19 @@ class Driver(Components):
         token.succeed(value)
 
     def refused(self, token: Token, error: Exception) -> None:
+        if isinstance(error, ChangeRefusedError) and error.kind == "learner_silent":
+            error = ChangeRefusedError(error.kind, self.why_learner_stopped() or str(error))
         token.fail(error)
+
+    def why_learner_stopped(self) -> str | None:
+        """Describe a learner whose replica is known to have stopped, or return None."""
+        for node_id, reason in sorted(self.stopped_members):
+            if node_id in self.core.configuration.learners:
+                return (
+                    f"node {node_id} remains a learner, because its replica has stopped: {reason};"
+                    " remove the cause, and restart that node"
+                )
+        return None
 
     def send(self, messages: Sequence[Message]) -> None:
         if self.host.older_nodes and (levels := self.requests.levels) is not None:

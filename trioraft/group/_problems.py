@@ -241,7 +241,8 @@ def explain(replica: Components, trouble: Trouble, now: Millis) -> str:
             found_texts = (core.mismatch_with(node_id, now) for node_id in core.mismatches)
             text = next(filter(None, found_texts), None)
         case Trouble.CHANGE_WAITS:
-            text = f"a membership change is stalled: {why_not_changed(core, now)}"
+            cause = replica.why_members_stopped() or why_not_changed(core, now)
+            text = f"a membership change is stalled: {cause}"
         case Trouble.MEMBER_BEHIND:
             text = _why_too_old(replica) or why_behind(core, now)
         case Trouble.SNAPSHOT if replica.taker.failure is not None:

@@ -79,6 +79,7 @@ async def test_each_replica_is_reported_once(monkeypatch) -> None:
 
 async def test_a_long_plan_is_not_checked_move_by_move() -> None:
     directory = Mock(version_in_use=3, changing={})
+    directory.why_stalled.return_value = ""
     directory.must_wait.side_effect = lambda *_, **__: directory.move.called
 
     async def accept(*_: Any) -> bool:

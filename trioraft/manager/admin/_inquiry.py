@@ -19,7 +19,12 @@ from ..._types import GroupId, NodeId
 from ...group import Driver, Host, Trouble
 from ...wire import RequestKind
 
-_DELAYS: Final = {Trouble.NO_LEADER: 3.0, Trouble.NOT_COMMITTED: 0.0, Trouble.MEMBER_BEHIND: 0.0}
+_DELAYS: Final = {
+    Trouble.NO_LEADER: 3.0,
+    Trouble.NOT_COMMITTED: 0.0,
+    Trouble.MEMBER_BEHIND: 0.0,
+    Trouble.CHANGE_WAITS: 1.0,
+}
 """Seconds that each kind of problem must persist before the members are asked."""
 
 _INTERVAL: Final = 2.0

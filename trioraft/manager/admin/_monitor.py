@@ -33,7 +33,7 @@ import attrs
 import trio
 
 from ..._types import GroupId, Index, NodeId
-from ...core import why_behind
+from ...core import why_behind, why_not_promoted
 from ...group import Driver, Trouble, find_warnings
 from ...observe import (
     Announcer,
@@ -257,6 +257,7 @@ def _may_lag(group: Driver) -> bool:
     return (
         group.backlog.delay * 1000 >= core.timing.election_timeout
         or why_behind(core, group.host.now()) is not None
+        or why_not_promoted(core, group.host.now()) is not None
     )
 
 

@@ -34,7 +34,7 @@ from hashlib import blake2b
 from typing import Final, NotRequired, TypeAlias, TypedDict
 
 from ..._errors import GroupExistsError, GroupNotFoundError, PlacementError
-from ..._features import NAMED_ONLY_LEVEL, SIZES_LEVEL, ZONES_LEVEL
+from ..._features import NAMED_ONLY_LEVEL, SIZES_LEVEL, STALLS_LEVEL, ZONES_LEVEL
 from ..._types import DIRECTORY, GroupId, NodeId
 from ...client import PlacedGroup
 from ...replicated import Replicated, calls_of, command, of_library
@@ -104,6 +104,8 @@ class Change(TypedDict):
     """Members with a new replica. The group must first remove their previous replicas."""
     also: NotRequired[list[NodeId]]
     """Nodes that join together with `into`."""
+    stall: NotRequired[str]
+    """Why a new member is not becoming a voter, or empty. The group's leader keeps trying."""
 
 
 def joiners(change: Change) -> list[NodeId]:
@@ -355,10 +357,10 @@ class Directory(Replicated, is_base=True):
                     self._add_todo(member, group_id)
             self._add_todo(node_id, group_id)
             is_anew = not incarnation and node_id not in row["unbegun"]
-            self._change(group_id, anew=[node_id] if is_anew else [])
+            self._recheck(group_id, [node_id] if is_anew else [])
         for group_id in differing:
             if group_id in self.groups:
-                self._change(group_id)
+                self._recheck(group_id, [])
 
     @command
     def report(
@@ -382,6 +384,18 @@ class Directory(Replicated, is_base=True):
                 row = self.groups[group_id]
                 row["has_begun"] = True
                 self._strike_founders(group_id, {*row["unbegun"]} - {*row["nodes"]})
+
+    @of_library(STALLS_LEVEL)
+    @command
+    def report_stalls(self, marks: dict[GroupId, Mark], reasons: dict[GroupId, str]) -> None:
+        """Record why the changes with these marks have stalled. An empty reason ends a stall."""
+        for group_id, mark in marks.items():
+            if group_id in self.changing and self.changing[group_id]["mark"] == mark:
+                self.changing[group_id]["stall"] = reasons.get(group_id, "")
+
+    def why_stalled(self, group_id: GroupId) -> str:
+        """Return why a group's change has stalled, or an empty string."""
+        return self.changing[group_id].get("stall", "") if group_id in self.changing else ""
 
     # --- groups -----------------------------------------------------------------------------------
 
@@ -595,7 +609,8 @@ class Directory(Replicated, is_base=True):
     ) -> bool:
         """Return whether another move of this group or these nodes must finish first.
 
-        Replacing a node that died while joining the group does not wait for that join.
+        Replacing a node that died while joining the group does not wait for that join. A stalled
+        move does not occupy its nodes.
         """
         own = self.changing.get(group_id)
         if own is not None and not (is_silent and out in joiners(own)):
@@ -605,7 +620,7 @@ class Directory(Replicated, is_base=True):
             and node_id in (*joiners(change), None if change["is_silent"] else change["out"])
             for node_id in (into, None if is_silent else out)
             for change in self.changing.values()
-            if change is not own
+            if change is not own and not change.get("stall")
         )
 
     @command
@@ -676,6 +691,14 @@ class Directory(Replicated, is_base=True):
             row["unbegun"] = [each for each in row["unbegun"] if each not in begun]
             if not row["unbegun"]:
                 row["founders"] = []
+
+    def _recheck(self, group_id: GroupId, anew: Sequence[NodeId]) -> None:
+        """Have a group's leader check its members. A move in flight remains one."""
+        change = self.changing.get(group_id)
+        if change is None or calls_of(self).state.level < STALLS_LEVEL:
+            self._change(group_id, anew=anew)
+        else:
+            change["mark"], change["anew"] = self.context.index, sorted({*change["anew"], *anew})
 
     def _change(
         self,

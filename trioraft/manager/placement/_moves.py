@@ -67,7 +67,7 @@ async def start_moves(
 ) -> list[PlannedMove]:
     """Start the moves that can run now, and return those that must wait.
 
-    If a move has become invalid, the later moves of its group are dropped too.
+    If a move has become invalid or has stalled, the later moves of its group are dropped.
     """
     waiting, held, dropped = list[PlannedMove](), set[GroupId](), set[GroupId]()
     can_grow = directory.version_in_use >= ZONES_VERSION
@@ -81,7 +81,11 @@ async def start_moves(
         is_silent = out is not None and out not in live and not is_surplus
         if group_id in dropped:
             continue
-        if group_id in held or any(
+        if directory.why_stalled(group_id) and not (
+            is_silent and out in joiners(directory.changing[group_id])
+        ):
+            dropped.add(group_id)  # while it waits, no new plan would be made
+        elif group_id in held or any(
             directory.must_wait(group_id, move.out, move.into, is_silent=is_silent) for move in step
         ):
             held.add(group_id)

@@ -48,7 +48,16 @@ def remaining_moves(
     view.changing = {}
     planner = Planner(view, live, leaving=leaving, decommissioned=marks)
     planned = [*islice(planner.moves(is_balancing=is_balancing), MOVES_MAX)]
-    moves = [*_in_flight(directory, live), *planned]
+    moves = [*_in_flight(directory, live)]
+    for move in planned:
+        stall = directory.why_stalled(move.group)
+        # Only the replacement of an unreachable new member overtakes a stalled move.
+        if not stall or (
+            move.out in joiners(directory.changing[move.group]) and move.out not in live
+        ):
+            moves.append(move)
+        elif move.out is not None:
+            moves.append(blocked_move(move.group, move.name, move.out, stall))
     for group_id, node_id, reason in planner.stuck() if len(planned) < MOVES_MAX else ():
         row = directory.groups[group_id]
         if len(row["nodes"]) == 1:
@@ -103,10 +112,22 @@ def blocked_move(group_id: GroupId, name: str, node_id: NodeId, reason: str) -> 
 def _in_flight(directory: Directory, live: Collection[NodeId]) -> Iterator[PlannedMove]:
     for group_id, change in directory.changing.items():
         row, out, into = directory.groups[group_id], change["out"], change["into"]
-        if out is None and into is None:
-            continue  # a new group, or a repair after a restart
+        stall = directory.why_stalled(group_id)
+        if out is None and into is None:  # a new group, or a repair after a restart
+            anew = {*change["anew"]}.intersection(row["nodes"], live)
+            node_id = min(anew or row["nodes"])
+            if stall:
+                text = f"cannot get all its voters: {stall}"
+                yield PlannedMove(
+                    group=group_id, name=row["name"], out=node_id, into=node_id, reason=text
+                )
+            elif anew and not _why_no_quorum(row["nodes"], {*live} - anew):
+                yield PlannedMove(
+                    group=group_id, name=row["name"], out=None, into=node_id, reason=_IN_PROGRESS
+                )
+            continue
         before = {each for each in (*row["nodes"], out) if each is not None and each != into}
-        reason = _why_no_quorum(before, live) or _why_no_quorum(row["nodes"], live)
+        reason = _why_no_quorum(before, live) or _why_no_quorum(row["nodes"], live) or stall
         if silent := {*joiners(change)}.difference(live):
             reason = f"the move waits for {name_nodes(silent)}, which is unreachable"
         if not reason:

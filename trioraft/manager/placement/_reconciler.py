@@ -16,7 +16,7 @@ Every step is idempotent, so a restarted node or a new leader simply resumes the
 1. A replica is removed only if its group confirms that it is no longer a member, or if the group
    was deleted. The directory's desired state alone is not enough.
 2. Nothing moves unless a majority of the nodes is live. Drained nodes that are down do not count.
-3. A live node takes part in one move at a time.
+3. A live node takes part in one move at a time. A move whose new member has stalled does not count.
 4. A node is replaced once a single directory leader has not heard from it for `replace_after`
    seconds. A group's leader reverts the move if it can still reach the node.
 """
@@ -39,12 +39,13 @@ from ..._errors import (
     VersionError,
     explain,
 )
-from ..._types import DIRECTORY, GroupId, GroupKey
+from ..._features import STALLS_LEVEL
+from ..._types import DIRECTORY, GroupId, GroupKey, NodeId
 from ...client import PLACED_IDS
-from ...core import Campaign
+from ...core import Campaign, why_not_promoted
 from ...group import RaftGroup, driver_of
 from ...observe import Repeats
-from ...replicated import Call, Replicated, library_method, upgrade_to
+from ...replicated import Call, Replicated, calls_of, library_method, upgrade_to
 from ...sessions import Waiter
 from ...wire import RequestKind
 from .._config import PlacementConfig
@@ -65,6 +66,9 @@ _AT_ONCE: Final = 256
 _PAUSE_MIN: Final = 0.02
 _PAUSE_MAX: Final = 1.0
 """Bounds of the retry delay in seconds while work is pending. It doubles while nothing changes."""
+
+_REASON_MAX: Final = 1000
+"""The most characters that the directory stores about a stalled change."""
 
 _TRANSIENT: Final = {"change_pending", "joint_in_progress", "learner_behind", "term_not_begun"}
 """Kinds of `ChangeRefusedError` that are transient."""
@@ -87,6 +91,10 @@ class Reconciler:
         """What cancels the task, and the lock that it holds while it runs."""
         self._in_flight = set[GroupId]()
         """Groups whose membership this node is currently changing."""
+        self._rejections = dict[GroupId, tuple[str, float]]()
+        """Why a group has just rejected a new member outright, and when to forget that."""
+        self._renewed = dict[GroupId, Mark]()
+        """The changes for which this node has removed the previous replicas (`Change.anew`)."""
         self._reported = dict[GroupId, Mark]()
         """The reported items of `Directory.todo` that the local replica may still list."""
 
@@ -297,6 +305,7 @@ class Reconciler:
                 for group_id, mark in items[start : start + _AT_ONCE]:
                     nursery.start_soon(self._reconcile_replica, group_id, mark, done)
         is_busy = len(done) < len(items)
+        self._renewed = {g: mark for g, mark in self._renewed.items() if g in directory.changing}
         for group_id, change in list(directory.changing.items()):
             if group_id not in self._hosting.opened and self._hosting.key_of(group_id) is None:
                 continue
@@ -311,6 +320,7 @@ class Reconciler:
         if done:
             await directory.report(self._me, done, {})
             self._reported |= done
+        await self._report_stalls()
         return is_busy
 
     async def _reconcile_replica(
@@ -403,6 +413,25 @@ class Reconciler:
 
     # --- a group's leader -------------------------------------------------------------------------
 
+    async def _report_stalls(self) -> None:
+        """Tell the directory which changes of the groups led here have stalled or resumed."""
+        directory, now = self._local.directory, trio.current_time()
+        self._rejections = {g: each for g, each in self._rejections.items() if now < each[1]}
+        if calls_of(directory).state.level < STALLS_LEVEL:
+            return
+        marks, reasons = dict[GroupId, Mark](), dict[GroupId, str]()
+        for group_id, change in directory.changing.items():
+            driver = self._hosting.running.get(group_id)
+            if driver is None or driver.leader != self._me or len(marks) == _AT_ONCE:
+                continue
+            rejection, _ = self._rejections.get(group_id, ("", now))
+            reason = rejection or why_not_promoted(driver.core, self._node.now()) or ""
+            reason = reason and (driver.why_learner_stopped() or reason)[:_REASON_MAX]
+            if reason != directory.why_stalled(group_id):
+                marks[group_id], reasons[group_id] = change["mark"], reason
+        if marks:
+            await directory.report_stalls(marks, reasons)
+
     def _may_lead(self, group_id: GroupId, *, may_win: bool) -> bool:
         """Return whether this node leads a group, or `may_win` the election that it needs.
 
@@ -465,9 +494,10 @@ class Reconciler:
             if not row["has_begun"]:
                 await self._choose_version(group, row["class_name"])
                 await self._set_quota(group)
-            if former := {*change["anew"]} - {self._me}:
-                rest = {*row["nodes"]} - former or group.status().voters - former
-                await group.change_membership(voters=rest)
+            former = {*change["anew"]} - {self._me}
+            if former and self._renewed.get(group_id) != mark:
+                await self._remove_former(group, row, former)
+                self._renewed[group_id] = mark
             # An append that arrives before the replica exists is resent only after a timeout.
             await self._wait_briefly(
                 lambda: all(group_id not in directory.todo.get(n, ()) for n in joiners(change))
@@ -481,10 +511,21 @@ class Reconciler:
             # Until the local replica has applied the report, the work would be repeated.
             await self._wait_briefly(lambda: directory.changing.get(group_id) != change)
         except RaftError as error:
+            if isinstance(error, ChangeRefusedError) and error.kind == "node_too_old":
+                retried_at = trio.current_time() + 3 * (_PAUSE_MAX + self._election_timeout)
+                self._rejections[group_id] = str(error), retried_at
             if group_id in directory.groups:
                 self._log_failure(f"group {group_id}", error)
         finally:
             self._in_flight.discard(group_id)
+
+    async def _remove_former(self, group: RaftGroup, row: GroupRow, former: set[NodeId]) -> None:
+        """Remove the previous replicas of the nodes in `former`.
+
+        A live voter that is moving away stays, because one of these nodes may be its replacement.
+        """
+        staying = group.status().voters & self._local.live()
+        await group.change_membership(voters={*row["nodes"], *staying, self._me} - former)
 
     async def _wait_briefly(self, is_done: Callable[[], bool]) -> None:
         """Wait for a state of the local directory replica that only saves time or work."""
