@@ -24,6 +24,7 @@ from tests.support.manager.cluster import (
     running_cluster,
 )
 from trioraft import ApplyContext, GroupConfig, MultiRaftConfig, StateMachine
+from trioraft.group import Trouble, driver_of
 
 SMALL = GroupConfig(snapshot_entries=20, keep_entries=5)
 
@@ -111,7 +112,10 @@ async def test_SN_5_a_leader_with_a_compacted_log_sends_its_snapshot_to_an_empty
             await eventually(lambda: len(away.machines[1].commands) == 100, 60)
 
 
-async def test_a_corrupt_snapshot_is_retaken_when_a_follower_needs_it(seed: int) -> None:
+@pytest.mark.parametrize("offset", [3, 80, -60])
+async def test_a_corrupt_snapshot_is_retaken_when_a_follower_needs_it(
+    seed: int, offset: int
+) -> None:
     with trio.fail_after(600):
         async with running_cluster(seed=seed, group_config=GroupConfig(keep_entries=0)) as cluster:
             leader = await cluster.leader()
@@ -122,9 +126,15 @@ async def test_a_corrupt_snapshot_is_retaken_when_a_follower_needs_it(seed: int)
             at = await leader.group().snapshot()
             path = f"/data/group-1/snapshots/{at.index}-{at.term}.snap"
             data = bytearray(leader.disk.contents(path))
-            data[len(data) // 2] ^= 1
+            await trio.sleep(30)  # a short lag is not reported
+            data[offset] ^= 1
             leader.disk.overwrite(path, bytes(data))
             await cluster.start(away.node_id)
+            driver = driver_of(leader.group())
+            await eventually(lambda: path in driver.describe_problem(Trouble.MEMBER_BEHIND))
+            assert driver.find_problem() is Trouble.MEMBER_BEHIND
+            text = driver.describe_problem(Trouble.MEMBER_BEHIND)
+            assert text.endswith(f"check the disk of node {leader.node_id}")
             await eventually(lambda: len(away.machines[1].commands) == 20, 300)
             assert leader.events.of(trioraft.SnapshotFailed)
 

@@ -162,6 +162,10 @@ class Components:
         return self._agreement
 
     @property
+    def sender_if_created(self) -> SnapshotSender | None:
+        return self._sender
+
+    @property
     def retries_if_created(self) -> Retries | None:
         return self._retries
 

@@ -206,6 +206,19 @@ def _why_code_too_old(replica: Components) -> str | None:
     )
 
 
+def _why_no_snapshot(replica: Components) -> str | None:
+    """On the leader, describe a member that lags through a fault of the leader's own file."""
+    sender, me = replica.sender_if_created, replica.core.me.node_id
+    if sender is None or (text := sender.why_delayed()) is None:
+        return None
+    if (failure := replica.taker.failure) is not None:
+        return (
+            f"{text}, and a new one failed ({explain_error(failure)}): correct that, or choose"
+            " another leader with `trioraft transfer`"
+        )
+    return f"{text}. It is replaced automatically: check the disk of node {me}"
+
+
 def explain(replica: Components, trouble: Trouble, now: Millis) -> str:
     """Return one sentence that describes a problem and its remedy."""
     core, agreement = replica.core, replica.agreement_if_created
@@ -221,6 +234,8 @@ def explain(replica: Components, trouble: Trouble, now: Millis) -> str:
             text = str(replica.applier.halted)
         case Trouble.NO_MEMBER | Trouble.NO_LEADER:
             text = replica.patience.why_no_leader()
+        case Trouble.NOT_COMMITTED if cause := _why_no_snapshot(replica):
+            text = cause
         case Trouble.DISK | Trouble.NOT_COMMITTED:
             text = why_not_committed(core, core.commit_index + 1, now)
         case Trouble.MACHINE if replica.applier.is_restoring:
@@ -241,10 +256,14 @@ def explain(replica: Components, trouble: Trouble, now: Millis) -> str:
             found_texts = (core.mismatch_with(node_id, now) for node_id in core.mismatches)
             text = next(filter(None, found_texts), None)
         case Trouble.CHANGE_WAITS:
-            cause = replica.why_members_stopped() or why_not_changed(core, now)
+            cause = (
+                replica.why_members_stopped()
+                or _why_no_snapshot(replica)
+                or why_not_changed(core, now)
+            )
             text = f"a membership change is stalled: {cause}"
         case Trouble.MEMBER_BEHIND:
-            text = _why_too_old(replica) or why_behind(core, now)
+            text = _why_too_old(replica) or _why_no_snapshot(replica) or why_behind(core, now)
         case Trouble.SNAPSHOT if replica.taker.failure is not None:
             text = (
                 "a snapshot failed, so the log is not compacted:"

@@ -250,6 +250,34 @@ class TestTogether:
             assert "corrupt at offset" in str(leader.log.failures[0].error)
             assert follower.files.whole == {}
 
+    @pytest.mark.parametrize("offset", [*range(0, len(DATA), len(DATA) // 20), 9, -30, -1])
+    async def test_a_corrupt_file_is_replaced_and_then_accepted(self, offset: int) -> None:
+        rotten = bytearray(DATA)
+        rotten[offset] ^= 1
+        leader, follower = pair(bytes(rotten))
+        async with running(leader, follower):
+            leader.sender._on_unreadable = lambda at: leader.files.whole.update({at: DATA})
+            leader.send()
+            await leader.wait_sent()
+            leader.send()
+            await trio.sleep(E)
+            assert follower.files.whole == {AT: DATA}
+
+    @pytest.mark.parametrize("is_sound", [True, False])
+    async def test_the_file_and_not_the_reason_decides_after_a_rejection(
+        self, is_sound: bool
+    ) -> None:
+        end, replaced = leader_alone(), list[EntryId]()
+        if not is_sound:
+            end.files.whole[AT] = DATA[:100] + b"damage" + DATA[106:]
+        end.traffic.deliver = answering(end, SnapshotAnswer.CONTINUE, SnapshotAnswer.REFUSED)
+        async with running(end):
+            end.sender._on_unreadable = replaced.append
+            end.send()
+            assert await end.wait_sent() == [SnapshotSent(FOLLOWER, AT, False)]
+            assert replaced == ([] if is_sound else [AT])
+            assert_nothing_left(end)
+
     async def test_a_full_disk_is_waited_for(self) -> None:
         leader, follower = pair()
         follower.files.errors["append"] = StorageError("full", "x", "no space")

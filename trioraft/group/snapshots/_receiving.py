@@ -79,9 +79,6 @@ class InboundStream:
         self._slot: ExitStack | None = None
         self._touched = trio.current_time()
         self._incoming, self._outgoing = trio.open_memory_channel[SnapshotPiece](0)
-        # A private limiter: the transfer uses one thread at a time, and must not wait behind hung
-        # user code.
-        self._thread = trio.CapacityLimiter(1)
         self._decoder = SnapshotDecoder(piece.size)
 
     # --- called by connections --------------------------------------------------------------------
@@ -192,12 +189,8 @@ class InboundStream:
             self._release_slot()
 
     async def _in_thread(self, data: bytes | None) -> SnapshotManifest | None:
-        """Verify bytes by decoding them in a thread. None marks the end of the file."""
         try:
-            with yielding_gil():
-                return await trio.to_thread.run_sync(
-                    _decode, self._decoder, data, limiter=self._thread
-                )
+            return await verify_chunk(self._decoder, data)
         except SnapshotBytesError as error:
             raise self._corrupt(error.offset, str(error)) from error
 
@@ -236,6 +229,18 @@ class InboundStream:
         self._outgoing.close()
 
 
+async def verify_chunk(decoder: SnapshotDecoder, data: bytes | None) -> SnapshotManifest | None:
+    """Verify bytes by decoding them in a thread. None marks the end of the file.
+
+    Raises:
+        SnapshotBytesError: the file is corrupt.
+    """
+    # A private limiter, because a transfer must not wait behind hung user code.
+    limiter = trio.CapacityLimiter(1)
+    with yielding_gil():
+        return await trio.to_thread.run_sync(_decode, decoder, data, limiter=limiter)
+
+
 def _decode(decoder: SnapshotDecoder, data: bytes | None) -> SnapshotManifest | None:
     if data is None:
         return decoder.finish()
@@ -262,6 +267,12 @@ class _Failure:
     answer: SnapshotAnswer
     text: str
     until: float
+    is_corrupt: bool
+
+    def applies_to(self, piece: SnapshotPiece) -> bool:
+        # A file that the sender has replaced may be offered with the same checksum as before.
+        may_be_new = self.is_corrupt and not piece.data
+        return trio.current_time() < self.until and self.of.is_same(piece) and not may_be_new
 
 
 @attrs.define(eq=False)
@@ -357,8 +368,7 @@ class SnapshotReceiver:
         """Start a new transfer, or tell the sender why not. Return whether the chunk still needs to
         be handled.
         """
-        failure, now = self._failure, trio.current_time()
-        if failure is not None and now < failure.until and failure.of.is_same(piece):
+        if (failure := self._failure) is not None and failure.applies_to(piece):
             self._reply(piece, failure.answer, text=failure.text)
             return False
         stream = InboundStream(self._key, piece, election_timeout=self._timeout)
@@ -485,9 +495,9 @@ class SnapshotReceiver:
         is_full = isinstance(error, StorageError) and error.kind == "full"
         answer = SnapshotAnswer.BUSY if is_full else SnapshotAnswer.REFUSED
         text = explain(error)
-        self._failure = _Failure(
-            stream, answer, text, trio.current_time() + _REMEMBER * self._timeout
-        )
+        until = trio.current_time() + _REMEMBER * self._timeout
+        is_corrupt = type(error.__cause__) is SnapshotBytesError  # a subclass: a newer format
+        self._failure = _Failure(stream, answer, text, until, is_corrupt)
         self._host.announcer.announce(
             SnapshotFailed(
                 self._key.group_id, f"receiving from node {stream.source.node_id}", error

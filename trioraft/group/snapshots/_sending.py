@@ -16,6 +16,7 @@ Rules:
 - The file stays open across attempts, so a transfer can finish after a newer snapshot is taken.
 - A transfer is aborted if the log is compacted past its snapshot, because the entries that must
   follow it are gone.
+- If the target rejects the data, the sender verifies its own file, and has a corrupt one replaced.
 """
 
 from __future__ import annotations
@@ -24,13 +25,27 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from ..._errors import CorruptSnapshotError, RaftError, SnapshotError, StorageError, TransportError
+from ..._errors import (
+    CorruptSnapshotError,
+    RaftError,
+    SnapshotError,
+    StorageError,
+    TransportError,
+    explain,
+)
 from ..._types import EntryId, Index, Member, Term
 from ...core import Role, SendSnapshot, SnapshotSent
 from ...observe import SnapshotFailed
-from ...wire import SnapshotAnswer, SnapshotPiece, SnapshotReply
+from ...wire import (
+    SnapshotAnswer,
+    SnapshotBytesError,
+    SnapshotDecoder,
+    SnapshotPiece,
+    SnapshotReply,
+)
 from .._context import Shared
 from .._host import SendSnapshotPiece
+from ._receiving import verify_chunk
 from ._restoring import defines, read_manifest_of
 from ._taking import SnapshotTaker
 
@@ -93,6 +108,11 @@ class OutboundStream:
         core = self._core
         return core.role is Role.LEADER and core.term == self._term and core.is_counted(self.target)
 
+    @property
+    def was_accepted(self) -> bool:
+        """Whether the target has accepted the offer, and asked for data."""
+        return self._best >= 0
+
     def hear(self, reply: SnapshotReply) -> None:
         """Record a response from the target. It supersedes any earlier one."""
         if (
@@ -112,7 +132,7 @@ class OutboundStream:
             StreamUselessError: the transfer is obsolete, or the log was compacted past the
                 snapshot.
             TransportError: ``refused``, or the last failure that prevented progress.
-            StorageError: the local snapshot cannot be read.
+            StorageError: the local snapshot is corrupt or cannot be read.
         """
         try:
             while not await self._attempt():
@@ -131,6 +151,9 @@ class OutboundStream:
                 reply = await self._exchange(reader)
             except TransportError as error:
                 reply, self._last_error = None, error
+            # The reason is free text that differs between releases, so any rejection counts.
+            if reply is not None and reply.answer is SnapshotAnswer.REFUSED and self.was_accepted:
+                await self._verify(reader)
         if reply is not None and reply.answer is SnapshotAnswer.ARRIVED:
             self._host.counters.snapshots_sent += self._offset == reader.size
             return True
@@ -185,16 +208,7 @@ class OutboundStream:
         """Send the file from `offset` until it ends or the target responds."""
         self._offset = offset
         while self._offset < reader.size:
-            self._check()
-            data = await reader.read(
-                self._offset, min(self._traffic.piece_bytes, reader.size - self._offset)
-            )
-            if not data:
-                raise CorruptSnapshotError(
-                    reader.path,
-                    self._offset,
-                    "the file ends here, and was longer when it was opened",
-                )
+            data = await self._read(reader, self._offset)
             await send(self._piece(reader, self._offset, data))
             self._offset += len(data)
             if self._reply is not None:
@@ -292,6 +306,32 @@ class OutboundStream:
                     raise
                 # A newer snapshot replaced this one while it was being opened.
 
+    async def _read(self, reader: SnapshotReader, offset: int) -> bytes:
+        """Return the chunk at `offset`, if the transfer is still needed."""
+        self._check()
+        data = await reader.read(offset, min(self._traffic.piece_bytes, reader.size - offset))
+        if not data:
+            raise CorruptSnapshotError(
+                reader.path, offset, "the file ends here, and was longer when it was opened"
+            )
+        return data
+
+    async def _verify(self, reader: SnapshotReader) -> None:
+        """Check the whole file as its receiver does.
+
+        Raises:
+            CorruptSnapshotError: it is corrupt.
+        """
+        decoder, offset = SnapshotDecoder(reader.size), 0
+        try:
+            while offset < reader.size:
+                data = await self._read(reader, offset)
+                await verify_chunk(decoder, data)
+                offset += len(data)
+            await verify_chunk(decoder, None)
+        except SnapshotBytesError as error:
+            raise CorruptSnapshotError(reader.path, error.offset, str(error)) from error
+
     def _close_reader(self) -> None:
         if self._reader is not None:
             self._reader.close()
@@ -313,6 +353,8 @@ class SnapshotSender:
         self._failures: dict[Member, int] = {}
         """The number of consecutive transfers to each member that failed with a persistent error.
         """
+        self._unreadable: dict[Member, tuple[OutboundStream, str]] = {}
+        """The members that still wait because the local file was unusable, with the error."""
 
     def send(self, request: SendSnapshot) -> None:
         """Start sending the latest snapshot to a member. Exactly one `SnapshotSent` follows, even
@@ -322,6 +364,16 @@ class SnapshotSender:
         """
         stream = self._streams[request.target] = OutboundStream(self._shared, request)
         self._shared.tasks.start_soon(self._run, stream, request.covers, name="send snapshot")
+
+    def why_delayed(self) -> str | None:
+        """Describe a member that lags because of this node's snapshot file, or return None."""
+        for target, (stream, cause) in self._unreadable.items():
+            if stream.is_wanted and self._host.now() < self._core.live_until(target.node_id):
+                return (
+                    f"node {target.node_id} waits for a snapshot, because the file on node"
+                    f" {self._core.me.node_id} was unusable ({cause})"
+                )
+        return None
 
     def replied(self, reply: SnapshotReply) -> None:
         """Pass a member's response to its transfer, or drop it if that has ended."""
@@ -380,11 +432,15 @@ class SnapshotSender:
         except Exception as error:  # noqa: BLE001  # an error affects only this transfer
             self._announce(target, error)
             if isinstance(error, StorageError):
+                self._unreadable[target] = stream, explain(error)
                 self._taker.distrust(stream.at)
+            elif stream.was_accepted:  # otherwise the target may only remember the former file
+                self._unreadable.pop(target, None)
             if not isinstance(error, TransportError) or error.kind in (REFUSED, SILENT):
                 await self._pause(stream)
             return False
         self._failures.pop(target, None)
+        self._unreadable.pop(target, None)
         return True
 
     async def _pause(self, stream: OutboundStream) -> None:
