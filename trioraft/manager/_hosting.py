@@ -15,7 +15,7 @@ import shutil
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final
 
@@ -78,7 +78,7 @@ class Hosting:
         # The error of a caller's last attempt to open each group. Callers may retry.
         self._rejected: dict[GroupId, Exception] = {}
         self.on_failure: Callable[[GroupId], None] = lambda _: None
-        """Called when a group has stopped with an error, or could not be opened."""
+        """Called when a group has stopped with an error, cannot be opened, or may be corrupt."""
         self._awaits_replay = given.config.ready_after_replay
         self.startup: Startup  # set by `begin`, as is `checker`
         self.checker: StateChecker
@@ -389,6 +389,12 @@ class Hosting:
             directory = self._storage.machine_directory(found.group_id)
             is_new = found.durable.outline.last_index == 0
             place_database(found.group_id, machine, directory, is_new=is_new)
+            loop = trio.lowlevel.current_trio_token()
+            machine._trioraft_on_alarm(partial(self._alarm, loop, found.group_id))
+
+    def _alarm(self, loop: trio.lowlevel.TrioToken, group_id: GroupId) -> None:
+        with suppress(trio.RunFinishedError):
+            loop.run_sync_soon(self.on_failure, group_id, idempotent=True)
 
     async def remove_files(self, group_id: GroupId) -> None:
         """Delete a removed group's state machine files.

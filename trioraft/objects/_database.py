@@ -17,6 +17,7 @@ import sqlite3
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Final, Self, cast
 
@@ -57,8 +58,9 @@ from ..replicated import (
 )
 from ..wire import encode_value
 from ._quota import check_quota
-from ._sqlite import _codes, _import, _in_memory, _quota, _select
+from ._sqlite import _codes, _import, _in_memory, _integrity, _quota, _select
 from ._sqlite._connection import Connection, Options
+from ._sqlite._interrupt import Interrupter
 from ._sqlite._levels import behavior_at
 from ._sqlite._store import Database
 from ._sqlite._view import DIGESTED_BYTES_MAX
@@ -76,6 +78,9 @@ _SCRIPT_SECONDS: Final = 10.0
 """How long the first script of a new replica may run on the event loop, where nothing could
 interrupt it. It runs there only if the node stopped before the replica got its first entry.
 """
+
+_CHECK_PATIENCE: Final = 1.0
+"""How many seconds a cancelled integrity check is waited for. It may be in a user's function."""
 
 _PIECE_BYTES: Final = 512 << 10
 """The size of an import chunk, unless the group's entry size limit is smaller."""
@@ -538,7 +543,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
         reader = database.take_reader()
         try:
             twin = reader.owner = reader.owner or self._make_reader(reader.db)
-            with reader.lent(on_leave) as shown:
+            with database.alarm, reader.lent(on_leave) as shown:
                 # Use the reader's version: this object's changes before the migration commits.
                 twin._trioraft.state.version, twin._trioraft.state.level = (
                     reader.version,
@@ -564,20 +569,34 @@ class ReplicatedDatabase(Replicated, is_base=True):
         async with trio.to_thread.current_default_thread_limiter():
             await run_in_thread(self.stored_index, patience=math.inf, stop=self._trioraft_interrupt)
 
+    def _trioraft_on_alarm(self, notify: Callable[[], None]) -> None:
+        """Have `notify` called, in any thread, when a read suggests that the file is corrupt."""
+        self._trioraft_database.alarm.notify = notify
+
+    async def _trioraft_find_corruption(self) -> StorageError | None:
+        """Check the whole file in a thread, even if the replica has stopped.
+
+        *Cancellation:* interrupts the check.
+        """
+        interrupter, path = Interrupter(), self._trioraft_database.path
+        check = partial(_integrity.find_corruption, path, self._trioraft_options, interrupter)
+        return await run_in_thread(check, patience=_CHECK_PATIENCE, stop=interrupter.set)
+
     def stored_index(self) -> Index:
         """:meta private:"""
         if self._trioraft_database.discards_old_files and trio.lowlevel.in_trio_run():
             _open_on_loop(self)
         else:
             _open(self)
-        version = self._trioraft_database.version
+        with self._trioraft_database.explained():
+            version, fields = self._trioraft_database.version, self._trioraft_database.fields
         if version > self._trioraft_newest:
             raise VersionError(
                 f"{self.database_path} is of version {version} of {type(self).__name__}, and the"
                 f" code of this node is at {self._trioraft_newest}: start it with the newer code"
             )
         self._trioraft.state.version = version
-        self._trioraft.state.fields = self._trioraft_database.fields
+        self._trioraft.state.fields = fields
         return self._trioraft_database.applied
 
     def store_state(self, index: Index, sessions: Sequence[bytes], *, replace: bool) -> None:

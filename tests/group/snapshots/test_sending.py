@@ -256,7 +256,7 @@ class TestTogether:
         rotten[offset] ^= 1
         leader, follower = pair(bytes(rotten))
         async with running(leader, follower):
-            leader.sender._on_unreadable = lambda at: leader.files.whole.update({at: DATA})
+            leader.sender._taker.distrust = lambda at: leader.files.whole.update({at: DATA})
             leader.send()
             await leader.wait_sent()
             leader.send()
@@ -272,7 +272,7 @@ class TestTogether:
             end.files.whole[AT] = DATA[:100] + b"damage" + DATA[106:]
         end.traffic.deliver = answering(end, SnapshotAnswer.CONTINUE, SnapshotAnswer.REFUSED)
         async with running(end):
-            end.sender._on_unreadable = replaced.append
+            end.sender._taker.distrust = replaced.append
             end.send()
             assert await end.wait_sent() == [SnapshotSent(FOLLOWER, AT, False)]
             assert replaced == ([] if is_sound else [AT])

@@ -16,6 +16,7 @@ from ...storage import Repair, set_aside_of
 from ...wire import UnsupportedSnapshotError
 from .._config import NodeContext
 from .._hosting import Hosting
+from ._databases import DatabaseChecks
 
 
 class Obstacle(NamedTuple):
@@ -54,6 +55,7 @@ class RepairBook:
         compete for their membership.
         """
         self.changed = trio.Event()
+        self.databases: Final = DatabaseChecks(hosting, self.suspect)
         hosting.on_failure = self.suspect
         if self.files is not None:
             self.files.on_unreadable = self.suspect
@@ -65,17 +67,23 @@ class RepairBook:
                 self.pending[repair.group_id] = repair
 
     def suspect(self, group_id: GroupId) -> None:
-        """Note that a group has failed, for whatever reason."""
+        """Note that a group has failed, for whatever reason, or shows signs of corruption."""
         if self.corruption(group_id) is not None:
             self.suspects.add(group_id)
             self.changed.set()
+        else:
+            self.databases.request(group_id)
 
     def corruption(self, group_id: GroupId) -> StorageError | None:
         """Return the error that shows a replica's stored data to be corrupt, if there is one."""
         files, found = self.files, self._storage.recovered.get(group_id)
         if found is None:
             return files.log_corruption if files and group_id in self.untraced else None
-        error = found.failure or self._hosting.failure_of(group_id)
+        error = (
+            found.failure
+            or self.databases.corruption(group_id)
+            or self._hosting.failure_of(group_id)
+        )
         if (
             isinstance(error, StorageError)
             and error.kind in ("corrupt", "missing")

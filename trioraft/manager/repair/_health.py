@@ -7,12 +7,13 @@ counts as healthy only after it has applied what was committed when the check be
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Final
+from contextlib import suppress
+from typing import Any, Final
 
 import attrs
 import trio
 
-from ..._errors import name_nodes
+from ..._errors import ConfigError, RaftError, UnknownMethodError, name_nodes
 from ..._types import GroupId, NodeId
 from .._parts import NodeParts
 from ..admin._survey import Group, ReplicaSurvey, State, survey
@@ -31,6 +32,8 @@ class Health:
     """Whether all peers have responded, and none has a replica."""
     why_not: str | None
     """Why `healthy` is not a majority, or None if it is."""
+    unsound: frozenset[NodeId] = frozenset()
+    """The nodes whose replicas run, but whose databases have not passed their check."""
 
 
 async def check_health(parts: NodeParts, group_ids: Collection[GroupId]) -> dict[GroupId, Health]:
@@ -45,6 +48,52 @@ async def check_health(parts: NodeParts, group_ids: Collection[GroupId]) -> dict
             break
         await trio.sleep(parts.node.timing.heartbeat_interval / 1000)
     return result
+
+
+async def check_databases(
+    parts: NodeParts, group_ids: Collection[GroupId], health: dict[GroupId, Health]
+) -> set[GroupId]:
+    """Have the healthy peers check their databases, and narrow `health` to those that pass. A flaw
+    that all replicas share, such as one in an imported file, thus causes no rebuild.
+
+    Returns:
+        The groups whose majority depends on a check that has not ended.
+    """
+    asked = [each for each in group_ids if health[each].why_not is None]
+    results = dict[tuple[GroupId, NodeId], bool | None]()
+
+    async def ask(peer: NodeId) -> None:
+        with trio.move_on_after(4 * parts.node.timing.election_timeout / 1000), suppress(RaftError):
+            async with parts.connect(peer, parts.book.addresses().get(peer, "")) as link:
+                for each in (each for each in asked if peer in health[each].healthy):
+                    try:
+                        results[each, peer] = await link.call("check-database", each)
+                    except UnknownMethodError:
+                        results[each, peer] = True  # an older release: it suffices that it runs
+
+    async with trio.open_nursery() as nursery:
+        for peer in sorted({peer for each in asked for peer in health[each].healthy}):
+            nursery.start_soon(ask, peer)
+    undecided = set[GroupId]()
+    for each in asked:
+        before = health[each]
+        sound = frozenset(peer for peer in before.healthy if results.get((each, peer)))
+        unsound = frozenset(peer for peer in before.healthy if results.get((each, peer)) is False)
+        if before.group is None or before.group.has_majority(sound):
+            health[each] = attrs.evolve(before, healthy=sound)
+        elif before.group.has_majority(before.healthy - unsound):
+            undecided.add(each)
+        else:
+            why_not = f"the database on {name_nodes(unsound)} does not pass its check either"
+            health[each] = attrs.evolve(before, healthy=sound, why_not=why_not, unsound=unsound)
+    return undecided
+
+
+def check_database(parts: NodeParts, group_id: Any) -> bool | None:
+    """Return whether the local database of a group is sound, or None while it is being checked."""
+    if type(group_id) is not int:
+        raise ConfigError("the group must be an id")
+    return parts.repairs.databases.is_sound(group_id, parts.node.timing.election_timeout / 1000)
 
 
 def _judge(

@@ -2,7 +2,8 @@
 
 **Steps.** Each is idempotent, and the journal (`SetAside`) lets a restart resume them.
 
-1. A survey shows a healthy majority without this node. The repair is journaled.
+1. A survey shows a healthy majority without this node. If a database is corrupt, the files of that
+   majority must also pass the check that it failed. The repair is journaled.
 2. The replica is stopped. Then the group's leader commits its removal.
 3. Its files are moved aside, and a tombstone bars every replica number that it may have used.
 4. An empty replica joins as a learner. Placement does this for named groups and the directory.
@@ -38,7 +39,7 @@ from .._parts import NodeParts
 from ..admin._survey import survey
 from ..placement._directory import Directory
 from ._book import Obstacle
-from ._health import Health, check_health
+from ._health import Health, check_databases, check_health
 from ._leader import RELEASE_TIMEOUTS
 from ._problems import command_for, label_of
 
@@ -79,6 +80,11 @@ class Repairer:
 
     async def run(self) -> None:
         """Repair until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._book.databases.run, name="database checks")
+            await self._repair()
+
+    async def _repair(self) -> None:
         book, pause = self._book, 0.0
         while True:
             book.changed, self._has_moved, is_busy = trio.Event(), False, True
@@ -221,6 +227,13 @@ class Repairer:
         self, group_ids: Sequence[GroupId], corrupt: dict[GroupId, StorageError]
     ) -> None:
         book, health = self._book, await check_health(self._parts, group_ids)
+        databases = [
+            each
+            for each in group_ids
+            if not book.is_removing(each) and corrupt[each].path.endswith(".db")
+        ]
+        undecided = await check_databases(self._parts, databases, health)
+        group_ids = [each for each in group_ids if each not in undecided]
         is_stray = any(each in PLACED_IDS and health[each].why_not for each in group_ids)
         directory = await self._directory() if is_stray else None
         gone = {each for each in group_ids if self._is_gone(each, health[each], directory)}
@@ -288,6 +301,12 @@ class Repairer:
                 "the group has too few other voters to remove it. Stop all nodes and run `trioraft"
                 " recover` with all their data directories (docs/backup.md). The repair then"
                 " continues"
+            )
+        elif health.unsound:
+            text = (
+                f"the group has no healthy majority without it, because {health.why_not}. Its files"
+                " stay in place. To rebuild a database from its node's own snapshot and log, see"
+                ' "the database is corrupt" in docs/troubleshooting.md'
             )
         else:
             text = (

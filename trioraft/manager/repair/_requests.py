@@ -103,6 +103,10 @@ async def _find_fault(parts: NodeParts, group_id: GroupId) -> StorageError | Non
             if not any(map(group.core.is_within_reach, terms)):
                 text = f"its term is {group.core.term}, and that of the majority is {max(terms)}"
                 return StorageError("corrupt", f"group {label}", text)
+    if book.databases.is_pending(group_id):
+        raise ConfigError(
+            f"node {parts.node_id} is still checking the database of group {label}: try again later"
+        )
     is_failed = hosting.failure_of(group_id) is not None
     raise ConfigError(
         f"the replica of group {label} on node {parts.node_id} "

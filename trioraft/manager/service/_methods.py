@@ -22,6 +22,7 @@ from ..admin._report import group_rankings, node_report
 from ..admin._stopping import ok_to_stop
 from ..admin._survey import replica_states
 from ..courier import deliver
+from ..repair._health import check_database
 from ..repair._keeping import MEMBER_METHODS, keep_state
 from ..repair._leader import readmit_replica, release_replica
 from ..repair._requests import repair_progress, request_repair
@@ -70,6 +71,7 @@ METHODS: Final[dict[str, Method]] = {
     "replica-states": Method(replica_states, "read", is_for_nodes=True),
     "repair": Method(request_repair, "operate"),
     "repair-progress": Method(repair_progress, "read"),
+    "check-database": Method(check_database, "operate", of_group=True, is_for_nodes=True),
     "release-replica": Method(release_replica, "operate", of_group=True, is_for_nodes=True),
     "readmit-replica": Method(readmit_replica, "operate", of_group=True, is_for_nodes=True),
     "keep-state": Method(keep_state, "operate", of_group=True),

@@ -7,6 +7,7 @@ result code. FULL and the codes for corruption need evidence that `Guard` collec
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Final
 
@@ -37,6 +38,52 @@ def code_of(error: BaseException) -> int:
     """Return the extended result code; 0 if SQLite did not raise the error."""
     code = vars(error).get("sqlite_errorcode")
     return code if isinstance(code, int) else 0
+
+
+def is_corrupt(error: BaseException) -> bool:
+    """Whether an error has a code for corruption. `_integrity` decides whether that is true."""
+    return code_of(error) & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+
+
+class Alarm:
+    """Reports signs of corruption that do not stop the replica, from any thread. As a context
+    manager, it notes the error that leaves the block.
+    """
+
+    def __init__(self) -> None:
+        self.notify: Callable[[], None] = lambda: None
+
+    def note(self, error: BaseException) -> None:
+        if is_corrupt(error) or _is_unparsable(error):
+            self.notify()
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is not None:
+            self.note(error)
+
+
+def _is_unparsable(error: BaseException) -> bool:
+    # SQLite's message quotes a malformed schema, which Python may fail to decode.
+    if isinstance(error, UnicodeDecodeError):
+        return error.object.startswith(b"malformed database schema")
+    return code_of(error) == sqlite3.SQLITE_ERROR and str(error) == "unsupported file format"
+
+
+def check_schema(db: Connection) -> None:
+    """Read the header and the schema.
+
+    Raises:
+        sqlite3.DatabaseError: one is corrupt.
+    """
+    try:
+        db.value("SELECT count(*) FROM sqlite_master")
+    except (sqlite3.Error, UnicodeDecodeError) as error:
+        if not _is_unparsable(error):
+            raise
+        raise corrupt("its header or schema is malformed") from error
 
 
 def is_of_the_statement(error: BaseException) -> bool:
@@ -78,8 +125,13 @@ def check_virtual_tables(db: Connection, schema: Schema) -> None:
             _check(found)
 
 
-def check_pages(db: Connection, *, with_indexes: bool = False) -> None:
+def check_pages(
+    db: Connection, *, with_indexes: bool = False, unordered: Collection[str] = ()
+) -> None:
     """Verify the structure of the file, and optionally that indexes agree with their tables.
+
+    Args:
+        unordered: the indexes and tables whose keys are not checked.
 
     Raises:
         sqlite3.DatabaseError: it is corrupt.
@@ -92,7 +144,10 @@ def check_pages(db: Connection, *, with_indexes: bool = False) -> None:
         ).fetchall()
     finally:
         db.run("PRAGMA ignore_check_constraints = OFF")
+    excused = tuple(f" {kind} {name}" for name in unordered for kind in ("index", "order for"))
     for (found,) in findings:
+        if found.endswith(excused):
+            continue
         # SQLite accepts rows whose generated column has the wrong type, and then reports them.
         _, is_of_a_value, column = found.partition(" value in ")
         if is_of_a_value and column in _generated_columns(db):
@@ -113,9 +168,14 @@ def _generated_columns(db: Connection) -> set[str]:
 
 def _check(found: str) -> None:
     if found != "ok":
-        error = sqlite3.DatabaseError(found)
-        error.sqlite_errorcode = sqlite3.SQLITE_CORRUPT
-        raise error
+        raise corrupt(found)
+
+
+def corrupt(text: str) -> sqlite3.DatabaseError:
+    """Return an error like the one that SQLite raises for a corrupt file."""
+    error = sqlite3.DatabaseError(text)
+    error.sqlite_errorcode = sqlite3.SQLITE_CORRUPT
+    return error
 
 
 def explain(error: BaseException, path: Path) -> StorageError | None:
@@ -126,9 +186,11 @@ def explain(error: BaseException, path: Path) -> StorageError | None:
     if code == sqlite3.SQLITE_BUSY:
         text = "another program writes to the database, and it may only read it"
         return StorageError("busy", str(path), text)
-    if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
+    if is_corrupt(error):
+        # A check lists up to 100 findings under a heading.
+        first = str(error).removeprefix("*** in database main ***\n").partition("\n")[0]
         text = (
-            f"the database is corrupt ({error}): stop the node, move {path.parent} away, and start"
+            f"the database is corrupt ({first}): stop the node, move {path.parent} away, and start"
             " the node again; it rebuilds the state from the snapshot and the log"
         )
         return StorageError("corrupt", str(path), text)

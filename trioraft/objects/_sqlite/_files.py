@@ -5,7 +5,7 @@
 - ``NUMBER.part`` is a database that is being received or built, with the next number. It is renamed
   once it is complete and synced. The highest-numbered ``.db`` is current, so a crash at any moment
   leaves either the old state or the new one.
-- ``copy-...`` is a temporary copy for a snapshot. It is unlinked before it is read.
+- ``copy-...`` is a temporary copy for a snapshot or an integrity check.
 """
 
 from __future__ import annotations

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from ..._types import Index
+from ._codes import Alarm
 from ._connection import Connection, Options, Rules
 from ._guard import READING_PRAGMAS
 from ._interrupt import Interrupter
@@ -31,7 +32,8 @@ class Reader(Rules):
 
     allows_streaming = True
 
-    def __init__(self, db: Connection, generation: int, options: Options) -> None:
+    def __init__(self, db: Connection, generation: int, options: Options, alarm: Alarm) -> None:
+        self._alarm = alarm
         self.db: Final = db
         self.generation: Final = generation
         """The generation of the writer whose file and statistics this connection has."""
@@ -80,6 +82,7 @@ class Reader(Rules):
         self.is_spent = True
 
     def failed(self, error: BaseException) -> None:
+        self._alarm.note(error)
         if vars(error).get("sqlite_errorcode") == sqlite3.SQLITE_TOOBIG:
             error.args = (f"{error} ({self.too_large()})",)
 

@@ -26,6 +26,7 @@ from ..._types import Index
 from . import _codes, _files, _in_memory, _level0, _quota, _scripts
 from ._connection import Connection, Options, connect
 from ._guard import ROLLED_BACK, Guard, set_up
+from ._integrity import set_up_sound
 from ._interrupt import Interrupter
 from ._levels import behavior_at
 from ._readers import Reader
@@ -75,6 +76,7 @@ class Database:
         self.warning = ""
         self.interrupter: Final = Interrupter()
         """Set when the replica stops. Nothing is stored from then on."""
+        self.alarm: Final = _codes.Alarm()
         self.guard: Guard
         """Set by `open`."""
         self._level = -1  # of `guard`
@@ -133,6 +135,7 @@ class Database:
     def _check_current_file(self) -> None:
         """Check that the current file is ours before changing anything, and restrict its mode."""
         with contextlib.closing(connect(self.path, mode="ro")) as db:
+            _codes.check_schema(db)
             if not db.value("SELECT 1 FROM sqlite_master WHERE name = 'trioraft_state'"):
                 raise ConfigError(
                     f"{self.path} is not a file of a replicated database: move it away."
@@ -169,7 +172,7 @@ class Database:
         self.applied = db.value("SELECT applied FROM trioraft_state")
         db.locks = _files.Locks(self.path)
         self.interrupter.watch(db)
-        set_up(db, self.options)
+        set_up_sound(db, self.options)
         guard = behavior_at(level).guard(db, self.options)
         if behavior_at(level).limits_rows:
             guard.rows = RowLimits(db, self.options.result_bytes_max)
@@ -431,7 +434,7 @@ class Database:
             self.writer.run("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
 
     def stored_sessions(self) -> list[bytes]:
-        with self.writer.unguarded(), self.writer.unlimited():
+        with self.alarm, self.writer.unguarded(), self.writer.unlimited():
             rows = self.writer.run("SELECT record FROM trioraft_sessions ORDER BY number")
             return [record for (record,) in rows]
 
@@ -463,7 +466,9 @@ class Database:
             while True:
                 if (reader := self._readers.pop()).generation == generation:
                     return reader
-        return Reader(self._connect_reader("query_only = ON"), generation, self.options)
+        with self.alarm:
+            db = self._connect_reader("query_only = ON")
+            return Reader(db, generation, self.options, self.alarm)
 
     def return_reader(self, reader: Reader) -> None:
         if not reader.is_spent and reader.generation == self._generation:
@@ -474,7 +479,8 @@ class Database:
     def view(self) -> View:
         """Pin the state as it is stored now."""
         copy = self.directory / f"copy-{next(self._copies)}"
-        return View(self._connect_reader("query_only = ON"), copy, self.options)
+        with self.alarm:
+            return View(self._connect_reader("query_only = ON"), copy, self.options, self.alarm)
 
     def copy_to(self, path: Path) -> None:
         """See `ReplicatedDatabase.copy_to`."""

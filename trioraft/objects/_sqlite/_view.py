@@ -48,13 +48,14 @@ class View:
     Iterating yields the database as a file, piece by piece.
     """
 
-    def __init__(self, db: Connection, copy: Path, options: Options) -> None:
-        self._db, self._copy, self._options = db, copy, options
+    def __init__(self, db: Connection, copy: Path, options: Options, alarm: _codes.Alarm) -> None:
+        self._db, self._copy, self._options, self._alarm = db, copy, options, alarm
         begin_reading(db)
 
     def __iter__(self) -> Iterator[bytes]:
         try:
-            self._write_checked_copy()
+            with self._alarm:
+                self._write_checked_copy()
             with self._copy.open("rb") as file:
                 self._copy.unlink()
                 while piece := file.read(_PIECE_BYTES):
@@ -74,6 +75,7 @@ class View:
             except sqlite3.DatabaseError as error:
                 if _codes.code_of(error) & 0xFF != sqlite3.SQLITE_CORRUPT:
                     raise
+                self._alarm.note(error)
                 # The log must not be compacted on the basis of such a snapshot.
                 raise StorageError("corrupt", str(self._copy.parent), f"corrupt: {error}") from None
 
@@ -81,7 +83,8 @@ class View:
         """Write a plain SQLite file, which appears under its name only when it is complete."""
         part = path.with_name(f".{path.name}.{secrets.token_hex(4)}.part")
         try:
-            write_plain_copy(self._db, part)
+            with self._alarm:
+                write_plain_copy(self._db, part)
             _files.sync(part)
             os.close(os.open(path, os.O_CREAT | os.O_EXCL, 0o600))  # never replace a user's file
             part.rename(path)
@@ -95,6 +98,10 @@ class View:
 
     def digest(self) -> dict[str, bytes]:
         """Return a digest of each table."""
+        with self._alarm:
+            return self._digest_tables()
+
+    def _digest_tables(self) -> dict[str, bytes]:
         tables = dict(self._db.run("SELECT name, sql FROM sqlite_master WHERE type = 'table'"))
         # The storage of a virtual table may differ between SQLite versions.
         virtual = [
