@@ -9,7 +9,6 @@ an old backlog drains.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Hashable, Iterator, Mapping
 from functools import partial
 from itertools import islice
@@ -17,6 +16,7 @@ from typing import Any, Final
 
 from .._types import GroupId, Millis
 from ..core import Role
+from ..observe import group_word
 from ._context import Shared
 from ._host import DeliveryError
 from ._object import HostedObject, Pending, PendingChannel, PendingLock
@@ -25,9 +25,6 @@ STUCK_SECONDS: Final = 20
 """Twice the time after which a coordinator aborts an undecided transaction."""
 
 _MISSING_SHOWN: Final = 5
-
-_WORD: Final = re.compile(r"[A-Za-z][\w./-]*")
-"""A group name that a shell and the command line both take as it is."""
 
 _FULL: Final = {
     "messages": (
@@ -220,8 +217,7 @@ class PendingWatch:
             )
 
     def _letters_command(self) -> str:
-        name = self._host.name_of(self._id) or ""
-        return f"`trioraft dead-letters {name if _WORD.fullmatch(name) else self._id}`"
+        return f"`trioraft dead-letters {group_word(self._id, self._host.name_of(self._id))}`"
 
     def _label(self, group: GroupId | str) -> str:
         name = group if isinstance(group, str) else self._host.name_of(group)

@@ -51,6 +51,7 @@ from ._events import (
     level_of as level_of,
 )
 from ._naming import (
+    group_word as group_word,
     names_in_logs as names_in_logs,
     report_with_names as report_with_names,
     with_names as with_names,

@@ -50,7 +50,7 @@ def with_names(text: str, name_of: NameOf) -> str:
     def argument(found: re.Match[str]) -> str:
         if found["id"] is None:
             return found[0]
-        return _argument(int(found["id"]), name_of(int(found["id"])))
+        return group_word(int(found["id"]), name_of(int(found["id"])))
 
     def part(found: re.Match[str]) -> str:
         if found["command"] is not None:
@@ -68,8 +68,13 @@ def with_names(text: str, name_of: NameOf) -> str:
     return _PARTS.sub(part, text) if _ANY_ID.search(text) else text
 
 
-def _argument(group_id: GroupId, name: str | None) -> str:
-    """Return the shell word that selects a group: its name if that is safe, or else its id."""
+def group_word(group_id: GroupId, name: str | None, *, named_only: bool = False) -> str:
+    """Return the shell word that selects a group: its name if that is safe, or else its id.
+
+    Args:
+        named_only: the command takes only named groups, so it reads a bare number as a name. These
+            are ``delete-group`` and ``resize-group``.
+    """
     if (
         name is None
         or group_id == DIRECTORY  # a named group can have its name
@@ -77,8 +82,9 @@ def _argument(group_id: GroupId, name: str | None) -> str:
         or "`" in name  # it would end the command in a message
         or _ANY_ID.search(name)  # a later `with_names` must never change a quoted word
     ):
-        return str(group_id)
-    return shlex.quote(f"name:{name}" if _LOOKS_LIKE_ID.fullmatch(name) else name)
+        return f"id:{group_id}" if named_only else str(group_id)
+    needs_prefix = not named_only and _LOOKS_LIKE_ID.fullmatch(name)
+    return shlex.quote(f"name:{name}" if needs_prefix else name)
 
 
 def report_with_names(value: Any, name_of: NameOf, *, is_text: bool = False) -> Any:

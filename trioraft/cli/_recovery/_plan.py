@@ -25,6 +25,7 @@ import attrs
 from ..._types import DIRECTORY, PLACED_IDS, EntryId, GroupId, GroupKey, Index, NodeId
 from ...core import has_quorum
 from ...manager import Listing, Whereabouts
+from ...observe import group_word
 from .._output import RefusedError, nodes
 from ._survey import NodeSurvey, Replica
 
@@ -272,11 +273,11 @@ def _check_one_history(group: GroupPlan, replicas: Replicas, names: Mapping[Grou
             at: each for at, each in replicas.items() if (each.key, each.state) == (key, "intact")
         }
         if group.source and (voters := _majority(old, ())):
-            name = names.get(group.id, group.id)
+            name, word = names.get(group.id, group.id), group_word(group.id, names.get(group.id))
             raise RefusedError(
                 f"group {name} was recovered on node {group.source}, although {nodes(voters)} have"
                 " its earlier majority, so each side may have writes that the other lacks. To keep"
-                f" the recovered group, run this command with --group {name} --force first. To keep"
+                f" the recovered group, run this command with --group {word} --force first. To keep"
                 f" the earlier one, leave out the directory of node {group.source}"
             )
 

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from ..._types import PLACED_IDS, GroupId, GroupKey, NodeId
+from ...observe import group_word
 from .._output import listed, nodes, position
 from ._plan import GroupPlan, Plan, Verdict
 
@@ -93,10 +94,11 @@ def next_steps(plan: Plan, paths: Mapping[NodeId, str], files: Sequence[str]) ->
     yield f"Start {nodes(plan.surveys)} as before.{copies * (len(here) > 1)}"
     missing = [group for group in plan.those("missing") if group.id in plan.listing.names]
     for group in missing[:GROUPS_SHOWN]:
-        name = shlex.quote(plan.names[group.id])
+        name = plan.names[group.id]
         yield (
-            f"Free the name of group {name}, unless a node that was left out may have its last"
-            f" copy: trioraft delete-group {name} --yes"
+            f"Free the name of group {shlex.quote(name)}, unless a node that was left out may have"
+            " its last copy:"
+            f" trioraft delete-group {group_word(group.id, name, named_only=True)} --yes"
         )
     if len(missing) > GROUPS_SHOWN:
         yield "Do the same for the other groups without a replica, which --json lists."

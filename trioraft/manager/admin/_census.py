@@ -84,6 +84,7 @@ class LostGroup:
 class ShortGroup:
     """A named group with fewer replicas than requested. Those on unreachable nodes still count."""
 
+    id: GroupId
     name: str
     replicas: int
     """The requested number."""
@@ -378,7 +379,9 @@ def _find_short(
             if fault is Fault.FAILED or (fault is Fault.MISSING and node_id not in joining)
         }
         if len(row["nodes"]) - len(faults) < row["replicas"]:
-            short[group_id] = ShortGroup(row["name"], row["replicas"], (*row["nodes"],), faults)
+            short[group_id] = ShortGroup(
+                group_id, row["name"], row["replicas"], (*row["nodes"],), faults
+            )
     return short
 
 

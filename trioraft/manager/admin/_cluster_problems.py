@@ -9,6 +9,7 @@ from typing import Final
 
 from ..._errors import name_nodes
 from ..._types import NodeId
+from ...observe import group_word
 from .._parts import NodeParts
 from ..placement._directory import ZONES_VERSION
 from ..placement._exposure import Exposure, layout_warnings
@@ -87,10 +88,10 @@ def find_short_groups(parts: NodeParts) -> Iterator[Problem]:
 def describe_shortfall(parts: NodeParts, group: ShortGroup) -> str:
     count = f"it has {len(group.nodes) - len(group.faults)} of {group.replicas}"
     if not group.faults:
+        word = group_word(group.id, group.name, named_only=True)
         return (
             f"{count}: run `trioraft rebalance`, after adding a node if no other can take it. To"
-            f" accept that number, run `trioraft resize-group {shlex.quote(group.name)}"
-            f" --replicas {len(group.nodes)}`"
+            f" accept that number, run `trioraft resize-group {word} --replicas {len(group.nodes)}`"
         )
     node_id, fault = next(iter(group.faults.items()))
     nodes = [each for each in group.faults if group.faults[each] is fault]
@@ -99,7 +100,7 @@ def describe_shortfall(parts: NodeParts, group: ShortGroup) -> str:
         step = f"if placement does not replace it shortly, restart node {node_id}"
     else:
         address = parts.book.addresses().get(node_id, "ADDRESS")
-        step = f"run `trioraft status --node {address}` for the cause"
+        step = f"run `trioraft status --node {shlex.quote(address)}` for the cause"
     return f"{count}, because {cause}: {step}"
 
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator, Sequence
 from typing import Final
 
 from ..._errors import name_nodes
-from ..._types import NodeId
+from ..._types import GroupId, NodeId
 from ...group import driver_of
+from ...observe import group_word
 from .._fence import ASK_A_MEMBER, Objection, replacement_steps
 from .._parts import NodeParts
 from ._format import Problem
@@ -86,9 +86,9 @@ def _lost_disks(parts: NodeParts, empty: Sequence[NodeId]) -> Problem:
         )
     elif gone:
         deletions = (
-            f"give up the last copy of {name!r} with `trioraft delete-group {shlex.quote(name)}"
-            " --yes`"
-            for name in gone[:_NAMED]
+            f"give up the last copy of {name!r} with `trioraft delete-group"
+            f" {group_word(group_id, name, named_only=True)} --yes`"
+            for group_id, name in gone[:_NAMED]
         )
         steps = f"{', '.join(deletions)}, and check the status again"
     else:
@@ -96,11 +96,13 @@ def _lost_disks(parts: NodeParts, empty: Sequence[NodeId]) -> Problem:
     return Problem("lost-disk", title, f"{text}, or {steps}", is_failure=bool(stranded or gone))
 
 
-def _groups_on(parts: NodeParts, empty: Sequence[NodeId]) -> tuple[list[str], list[str]]:
+def _groups_on(
+    parts: NodeParts, empty: Sequence[NodeId]
+) -> tuple[list[str], list[tuple[GroupId, str]]]:
     """Return the labels of the groups that have only a minority without the `empty` nodes, and the
-    names of those that have no replica.
+    ids and names of those that have no replica.
     """
-    stranded, gone, lost = list[str](), list[str](), frozenset(empty)
+    stranded, gone, lost = list[str](), list[tuple[GroupId, str]](), frozenset(empty)
     if parts.directory.group is None:
         return stranded, gone
     status = parts.directory.group.status()
@@ -108,9 +110,9 @@ def _groups_on(parts: NodeParts, empty: Sequence[NodeId]) -> tuple[list[str], li
     has_leader = status.leader is not None and parts.peers.is_live(status.leader)
     if not has_leader and 2 * len(status.voters & lost) >= len(status.voters) > 0:
         stranded.append("the group directory")
-    for _, group in sorted(parts.census.lost.items()):
+    for group_id, group in sorted(parts.census.lost.items()):
         if lost.issuperset(group.nodes):
-            gone.append(group.name)
+            gone.append((group_id, group.name))
         elif 2 * len(lost.intersection(group.nodes)) >= len(group.nodes):
             stranded.append(f"group {group.name!r}")
     return stranded, gone

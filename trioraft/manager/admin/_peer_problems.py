@@ -8,6 +8,7 @@ A healthy node sends nothing, and a report waits for no peer.
 from __future__ import annotations
 
 import re
+import shlex
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Final
@@ -104,7 +105,7 @@ class PeerProblems(Instrument):
             title, text = by_peer[first].title, by_peer[first].text
             if not _NAMES_A_NODE.search(title):
                 title += f" on node {first}"
-            command = f"trioraft status --node {addresses.get(first, 'ADDRESS')}"
+            command = f"trioraft status --node {shlex.quote(addresses.get(first, 'ADDRESS'))}"
             text = f"Node {first} reports: {text} For its own status, run `{command}`."
             if others:
                 text += f" This kind of problem is also reported by {name_nodes(others)}."

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Iterator
 from functools import partial
 
@@ -67,7 +68,8 @@ def find_problems(
     yield from find_repairs(parts)
     yield from find_group_problems(parts, "groups-stuck", for_peers)
     # With the address, because other nodes show these texts too.
-    override = f"`trioraft mark-ready --node {parts.book.addresses().get(me, 'ADDRESS')}`"
+    address = shlex.quote(parts.book.addresses().get(me, "ADDRESS"))
+    override = f"`trioraft mark-ready --node {address}`"
     if stopped := parts.hosting.startup.stopped:
         text = (
             f"group {min(stopped)} failed to open or to replay its log after the"

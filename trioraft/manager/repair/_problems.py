@@ -10,6 +10,7 @@ from typing import Final
 
 from ..._errors import explain
 from ..._types import DIRECTORY, GroupId
+from ...observe import group_word
 from ...storage import REMEMBERED_SECONDS
 from .._parts import NodeParts
 from ..admin._format import Problem
@@ -34,9 +35,8 @@ def command_for(parts: NodeParts, group_id: GroupId | None) -> str:
     """Return the command that repairs this node's replica of a group, or of all groups."""
     words, address = ["trioraft", "repair"], parts.book.addresses().get(parts.node_id)
     if group_id is not None:
-        name = name_of(parts, group_id)
-        words.append(name if name and not name.startswith("-") else str(group_id))
-    return shlex.join([*words, "--node", address] if address else words)
+        words.append(group_word(group_id, name_of(parts, group_id)))
+    return " ".join([*words, "--node", shlex.quote(address)] if address else words)
 
 
 def _listed(parts: NodeParts, group_ids: Collection[GroupId]) -> str:
