@@ -18,7 +18,7 @@ TOP = {"__init__", "__main__", "blocking"}
 
 BASE = {
     "_types", "_errors", "_machine", "_fairness", "_features", "_paths", "_tasks", "_wakeup",
-    "_discovery", "_platform", "_deprecation", "_lazy", "_bad_arguments", "_exit",
+    "_discovery", "_platform", "_release", "_deprecation", "_lazy", "_bad_arguments", "_exit",
 }  # fmt: skip
 """Modules that every layer may import."""
 

@@ -61,6 +61,8 @@ def member_lines(report: Report, node_id: NodeId) -> Iterator[str]:
     yield f"{label_of(report)}: {who}"
     if report["trouble"] is not None:
         yield report["trouble"]["text"]
+    if risk := report.get("at_risk"):
+        yield risk["text"]
     if "members" not in report:
         yield f"it is not open on node {node_id} yet"
         return
@@ -115,14 +117,21 @@ async def explain(options: Namespace) -> int:
         trouble = report["trouble"]
     pending = report.get("pending")
     document = {"group": report["group"], "trouble": trouble, "pending": pending}
+    document["at_risk"] = report.get("at_risk")  # older nodes lack the key
     lines = [explain_text(report), *(f"  {line}" for line in pending_lines(pending))]
     return finish(options, document, lines, EXIT_PROBLEM if trouble else EXIT_OK)
 
 
 def explain_text(report: Report) -> str:
     """Explain why a group cannot commit or serve requests."""
-    if report["trouble"] is not None:
-        return str(report["trouble"]["text"])
+    trouble, risk = report["trouble"], report.get("at_risk")
+    if risk is not None:
+        text = f"{label_of(report)} is at risk: {risk['text']}"
+        if trouble is not None:
+            return f"{trouble['text']}. Also, {text}"
+        return f"{text}. `trioraft status` has the next step"
+    if trouble is not None:
+        return str(trouble["text"])
     if report["role"] is None:
         return f"{label_of(report)} is not open on this node yet: ask another node"
     return f"{label_of(report)} is healthy"

@@ -81,7 +81,7 @@ def group_lines(rows: Sequence[Report]) -> Iterator[str]:
             ", ".join(map(str, row.get("learners", ()))) or NONE,
             row.get("commit_index", NONE),
             *(row.get(key, NONE) for key in pending),
-            _trouble(row),
+            ", ".join(filter(None, (_trouble(row), row.get("at_risk") and "at risk"))),
         )
         for row in rows
     ]
@@ -98,6 +98,9 @@ def group_lines(rows: Sequence[Report]) -> Iterator[str]:
             explained.add(trouble["kind"])
             yield ""
             yield f"{label_of(row)}: {trouble['text']}"
+    if at_risk := [row for row in rows if row.get("at_risk")]:
+        yield ""
+        yield f"{label_of(at_risk[0])} is at risk: {at_risk[0]['at_risk']['text']}"
 
 
 def _node(node_id: NodeId | None) -> str:

@@ -158,15 +158,11 @@ class _ShowVersion(argparse.Action):
         *_: object,
         **__: object,
     ) -> None:
-        from importlib import metadata
+        from .._release import RELEASE
 
-        try:
-            release = metadata.version("trioraft")
-        except metadata.PackageNotFoundError:  # a checkout that is not installed
-            release = "unknown"
         python = platform.python_version()
-        document = {"trioraft": release, "feature_level": FEATURE_LEVEL, "python": python}
-        text = f"trioraft {release} (feature level {FEATURE_LEVEL}, Python {python})"
+        document = {"trioraft": RELEASE, "feature_level": FEATURE_LEVEL, "python": python}
+        text = f"trioraft {RELEASE} (feature level {FEATURE_LEVEL}, Python {python})"
         namespace.json = "--json" in getattr(namespace, "arguments", ())
         parser.exit(finish(namespace, document, [text]))
 

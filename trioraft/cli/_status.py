@@ -75,7 +75,8 @@ async def _follow(options: Namespace) -> None:
 def status_lines(report: Report) -> Iterator[str]:
     """Format a node's status report."""
     node = report["node"]
-    yield f"node {node['id']} of cluster {node['cluster']!r}"
+    release = f", trioraft {node['trioraft']}" if "trioraft" in node else ""
+    yield f"node {node['id']} of cluster {node['cluster']!r}{release}"
     if report["is_well"]:
         yield _problem_text(report["headline"])
     for problem in (*report["problems"], *report.get("notes", ())):
@@ -102,6 +103,7 @@ def status_lines(report: Report) -> Iterator[str]:
     yield (
         f"groups     {totals}{groups['open']:,} open, {groups['led_here']:,} led here"
         + (f", {leaderless:,} without a leader" if leaderless else "")
+        + (f", {groups['at_risk']:,} at risk" if groups.get("at_risk") else "")
     )
     space = f"{size(disk['free'])} of {size(disk['size'])} free, " if disk.get("size") else ""
     yield f"disk       {disk['state']}, {space}{disk['syncs']:,} syncs by {disk['sync_method']}"

@@ -236,7 +236,8 @@ class JoinRequests:
             except ConfigError as error:
                 raise ConfigError(
                     f"{error}. If node {other} is gone for good, first run `trioraft decommission"
-                    f" {other}` and `trioraft forget-node {other}`"
+                    f" {other}` and `trioraft forget-node {other}`. If no other node can take its"
+                    " groups, join at another address instead"
                 ) from None
 
     def _check_directory(self, directory: Directory, node_id: NodeId, bootstraps: Any) -> None:

@@ -18,6 +18,7 @@ from ._parts import NodeParts
 from .admin._cluster_problems import TOO_FEW_REPLICAS, describe_loss, describe_shortfall
 from .admin._format import Report
 from .admin._groups import group_report
+from .admin._risk import report_risk
 from .placement._directory import DIRECTORY_NAME
 
 _BATCH: Final = 1000
@@ -80,4 +81,5 @@ def _row(parts: NodeParts, group_id: GroupId) -> Report:
         "replica": "open" if local.get("role") else "closed" if local else None,
         "leader": local.get("leader"),
         "trouble": trouble,
+        "at_risk": report_risk(parts, group_id, trouble),
     }

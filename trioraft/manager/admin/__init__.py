@@ -8,6 +8,7 @@
 - `_format`: `Problem`, and the formatting that the reports share.
 - `_monitor`: the health monitor, which tracks problems and recent events for those reports.
 - `_census`: finds the named groups that have no majority or too few replicas, on any node.
+- `_risk`: finds the groups that serve, but that one more failure would stop.
 - `_peer_problems`: shows each node's own problems in the status of all others.
 - `_cluster_problems`: words the problems that concern named groups and their placement.
 - `_identity_problems`: words the problems of lost disks, duplicate node ids and second clusters.

@@ -22,6 +22,7 @@ from ...replicated import Replicated
 from .._parts import NodeParts
 from ._format import Problem, Report, counted
 from ._pending import has_exchange, report_pending
+from ._risk import report_risk
 
 ROWS_MAX: Final = 100
 """The maximum page size of a group list. Building a page blocks the event loop."""
@@ -131,6 +132,7 @@ def _row(parts: NodeParts, group_id: GroupId) -> Report:
         if has_exchange(group.machine):
             row["has_exchange"] = True
     row["trouble"] = _trouble(parts, group_id, group)
+    row["at_risk"] = report_risk(parts, group_id, row["trouble"])
     return with_group_names(parts, row)
 
 

@@ -10,6 +10,7 @@ from ..._errors import name_nodes
 from ..._types import NodeId
 from .._parts import NodeParts
 from .._peers import PeerStatus
+from ..placement._advice import decommission_steps
 from ._clock_problems import find_wrong_clocks
 from ._format import Problem, Report, finite
 from ._health_checks import describe_disk, disk_state
@@ -94,10 +95,9 @@ def describe_unreachable(parts: NodeParts, node_id: NodeId, peer: PeerStatus) ->
     else:
         heard = f"it was last seen {peer.silence:.0f} s ago"
     text = f"{heard}: start it, or check the network"
-    if named_groups:
-        text += (
-            f". If it is permanently gone, move its groups with `trioraft decommission {node_id}`"
-        )
+    if named_groups and (directory := parts.census.directory) is not None:
+        live = [*filter(parts.peers.is_live, directory.nodes)]
+        text += f". If it is permanently gone, {decommission_steps(directory, live, node_id)}"
     return title, text
 
 

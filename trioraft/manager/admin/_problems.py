@@ -29,6 +29,7 @@ from ._identity_problems import find_own_rejection, find_peer_conflicts
 from ._memory import find_shortage
 from ._nodes import describe_unreachable, find_differences
 from ._resources import describe_low_space
+from ._risk import count_at_risk, describe_dependents
 
 
 def find_problems(
@@ -85,9 +86,13 @@ def find_problems(
         )
         yield Problem("not-ready", f"Node {me} is not ready", text, is_failure=True)
     if not for_peers:
+        at_risk = count_at_risk(parts)
         for node_id, peer in sorted(peers.items()):
             if not peer.live and not is_alone and node_id not in replaced:
-                yield Problem("node", *describe_unreachable(parts, node_id, peer))
+                title, text = describe_unreachable(parts, node_id, peer)
+                if (dependents := describe_dependents(at_risk, node_id)) is not None:
+                    text = f"{dependents} {sentence(text)}"
+                yield Problem("node", title, text)
         yield from find_missing_directory(parts)
     yield from find_short_groups(parts)
     yield from find_group_problems(parts, "groups-impaired", for_peers)

@@ -6,7 +6,7 @@ severe first and each with a next step, then statistics.
 `docs/monitoring.md` documents the fields. Adding one is compatible; any other change needs a new
 `REPORT_VERSION`. Times are in seconds and sizes in bytes, and infinite or unknown values are null.
 
-A report does not visit healthy groups unless it lists them (see `_monitor`).
+A report does not visit healthy groups unless it lists them (see `_monitor`), or a node is down.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import Final
 
 import attrs
 
+from ..._release import RELEASE
 from ..._types import GroupId, NodeId
 from .._certificates import warning_period
 from .._parts import NodeParts
@@ -30,6 +31,7 @@ from ._groups import GROUPS_SHOWN, group_rows, with_group_names
 from ._health_checks import disk_state
 from ._nodes import node_rows
 from ._problems import find_problems, sorted_and_named
+from ._risk import count_at_risk
 
 REPORT_VERSION: Final = 1
 
@@ -60,6 +62,7 @@ def node_report(parts: NodeParts) -> Report:
             "store": identity.store_id,
             "incarnation": identity.incarnation,
             "listens_at": list(parts.bound_addresses),
+            "trioraft": RELEASE,
         },
         "is_well": not problems,
         "headline": problems[0].to_json() if problems else _healthy_headline(parts, peers),
@@ -79,6 +82,7 @@ def node_report(parts: NodeParts) -> Report:
             if parts.census.has_directory
             else max(parts.census.lost_elsewhere().values(), default=0),
             "too_few_replicas": len(parts.census.short) if parts.census.has_directory else None,
+            "at_risk": count_at_risk(parts).total(),
             "exposed": len({each.group for each in exposed}),
         },
         "without_majority": [

@@ -4,6 +4,7 @@
 - `_layout`: zones and hosts, and the skew of a set of voters. `_labels` publishes a node's own.
 - `_plan`: computes which replicas should move. `_voters` does so for the directory's own group.
 - `_moves`: starts the moves of a plan.
+- `_advice`: words the steps that take the named groups off a node.
 - `_exposure`: finds the groups that the loss of a zone or host would stop.
 - `_leaders`: evens out leaderships.
 - `_local`: reads this node's replica of the directory.

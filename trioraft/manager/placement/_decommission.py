@@ -35,6 +35,7 @@ from ...client import (
 )
 from .._config import PlacementConfig
 from .._parts import NodeParts
+from ._advice import decommission_steps, needs_new_node
 from ._directory import Directory
 from ._progress import MOVES_MAX, blocked_move, remaining_moves, why_nothing_moves, why_voter_stays
 
@@ -85,11 +86,14 @@ class Decommissioner:
                 continue
             if not (blocked := [move for move in moves if move.is_blocked]):
                 break
-            # A node that is restarting may be all that is missing.
-            if directory.nodes.keys() <= live or trio.current_time() >= deadline:
+            needs_node = needs_new_node(directory, live, node_id)
+            # A node that is restarting may be all that is missing, but cannot replace itself.
+            awaited = directory.nodes.keys() - live - ({node_id} if needs_node else set())
+            if not awaited or trio.current_time() >= deadline:
+                step = "Add a node first (docs/deployment.md)" if needs_node else "Resolve this"
                 raise PlacementError(
-                    f"node {node_id} was not decommissioned: {describe_blocked(blocked)}. Resolve"
-                    " this, or pass --force (force=True): groups then lose replicas or zone safety,"
+                    f"node {node_id} was not decommissioned: {describe_blocked(blocked)}. {step},"
+                    " or pass --force (force=True): groups then lose replicas or zone safety,"
                     " and those that still cannot move are left behind, even a last copy"
                 )
             await trio.sleep(_PAUSE)
@@ -190,11 +194,12 @@ class Decommissioner:
         if not force and (held := _held_by(directory, node_id)):
             only = [each for each in held if directory.groups[each]["nodes"] == [node_id]]
             names = [repr(directory.groups[each]["name"]) for each in only or held]
+            steps = decommission_steps(directory, self._parts.directory.live(), node_id)
             raise ConfigError(
                 f"node {node_id} has {'the only' if only else 'a'} replica of"
                 f" {_groups(len(names))}: {', '.join(names[:10])}{', ...' * (len(names) > 10)}."
-                f" Move them with `trioraft decommission {node_id}`, or pass --force (force=True)"
-                " to give these replicas up, even a last copy"
+                f" Either {steps}, or pass --force (force=True) to give these replicas up, even a"
+                " last copy"
             )
         hosting = self._parts.hosting
         is_drained = node_id in directory.draining() or node_id not in directory.nodes
