@@ -2,51 +2,59 @@
 
 from __future__ import annotations
 
-import contextlib
+import os
 import random
+import signal
+import tempfile
 from pathlib import Path
 
 import trio
-import trio.testing  # for the cluster
 
 import trioraft
-from tests.support.manager.cluster import Cluster
+from tests.support.dev_cluster import Dev, open_terminal
 from tests.support.web.browser import open_browser
+from trioraft.objects import Map
 
 DOCS = Path(__file__).parents[2] / "docs"
-GROUPS = 60
+GROUPS = ("orders", "sessions", "stock")
+CHART_SECONDS = 100
 
 
-async def write(group: trioraft.RaftGroup) -> None:
+async def write(store: Map[int]) -> None:
     while True:
-        with contextlib.suppress(trioraft.RaftError):
-            await group.propose("x")
+        await store.put(str(random.randrange(1000)), 1)
         await trio.sleep(random.uniform(0.01, 0.1))
 
 
-async def main() -> None:
-    async with open_browser() as browser, trio.open_nursery() as nursery:
-        cluster = Cluster(nursery, groups=GROUPS)
-        await cluster.start()
-        first = cluster.nodes[1]
-        for group_id in cluster.group_ids:
-            await cluster.leader(group_id)
-        async with trioraft.open_http(first.up, "127.0.0.1:0") as url:
-            for group in [each for each in first.up.groups.values() if each.is_leader][:8]:
-                nursery.start_soon(write, group)
-            await browser.resize(1200, 500)
-            await browser.go(url)
-            await browser.wait_text("All is well")
-            await trio.sleep(100)  # until the chart has enough data
-            await browser.photograph(f"{DOCS}/page-well.webp")
-            await cluster.crash(2, 3)
-            await browser.wait_text("unavailable")
-            await trio.sleep(8)
-            await browser.resize(1200, 500, dark=True)
-            await trio.sleep(1)
-            await browser.photograph(f"{DOCS}/page-broken.webp")
+async def photograph(dev: Dev) -> None:
+    async with (
+        open_browser() as browser,
+        trioraft.connect(dev.nodes[1]["address"]) as cluster,
+        trio.open_nursery() as nursery,
+    ):
+        for name in GROUPS:
+            nursery.start_soon(write, cluster.open(name, Map))
+        await browser.resize(1200, 500)
+        await browser.go(dev.nodes[1]["page"])
+        await trio.sleep(CHART_SECONDS)
+        await browser.wait_text("All is well")
+        await browser.photograph(f"{DOCS}/page-well.webp")
+        os.kill(dev.nodes[3]["pid"], signal.SIGKILL)
+        await browser.resize(1200, 500, dark=True)
+        await browser.wait_text("Node 3 is unreachable")
+        await trio.sleep(8)  # for the elections
+        await browser.photograph(f"{DOCS}/page-broken.webp")
         nursery.cancel_scope.cancel()
 
 
+def main() -> None:
+    with tempfile.TemporaryDirectory() as directory, open_terminal(Path(directory)) as terminal:
+        dev = terminal.dev()
+        for node_id, name in enumerate(GROUPS, 1):
+            terminal.trioraft("create-group", name, "Map")
+            terminal.trioraft("transfer", name, "--to", str(node_id))
+        trio.run(photograph, dev)
+
+
 if __name__ == "__main__":
-    trio.run(main)
+    main()

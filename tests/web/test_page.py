@@ -7,6 +7,7 @@ from __future__ import annotations
 import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from importlib import metadata
 from typing import Any
 
 import pytest
@@ -16,6 +17,7 @@ import trioraft
 from tests.support.manager.cluster import Cluster, Journal, propose_until_done
 from tests.support.web.browser import Browser, open_browser
 from trioraft import OutcomeUnknownError
+from trioraft.manager import node_report
 
 WITHIN = 3.0
 """The page must report a fault within this many seconds."""
@@ -101,7 +103,10 @@ async def test_the_page_reports_each_fault() -> None:
                 await browser.resize(390)
                 await browser.go(url)
                 await all_is_well(browser)
-                assert "sim, seen from node 1" in await browser.text()
+                shown = await browser.text()
+                assert f"sim, seen from node 1 · trioraft {metadata.version('trioraft')}" in shown
+                for fact in (node_report(first.up)["nodes"][1]["address"], "Free space"):
+                    assert fact in shown
                 assert await browser.evaluate("document.body.scrollWidth <= innerWidth")
 
                 await browser.evaluate(
@@ -111,6 +116,10 @@ async def test_the_page_reports_each_fault() -> None:
                 await browser.wait_text("Group 2 is healthy")
 
                 await check(browser, "Node 3 is unreachable", lambda: silent_node(cluster))
+                async with silent_node(cluster):
+                    await browser.wait_text("3 groups at risk")
+                    await browser.wait_text(" · at risk")
+                await all_is_well(browser)
                 await check(browser, "The disk of node 1 is full", lambda: full_disk(cluster))
                 hanging = "Group 1 is unavailable\n\nThe state machine of node 1"
                 await check(browser, hanging, lambda: hanging_machine(cluster))

@@ -37,7 +37,7 @@ async def test_rankings_zones_and_a_lost_group() -> None:
             await browser.wait_text("zone eu-2")
             await browser.wait_text("would not survive the loss of one zone")
             for ranking in ("largest", "busiest"):
-                label = f"document.querySelector('#{ranking} dt').textContent"
+                label = f"document.querySelector('#{ranking}-rows dt').textContent"
                 assert await browser.evaluate(label) == NAME
             assert await browser.evaluate("document.documentElement.scrollWidth") <= 390
             assert await browser.evaluate("document.images.length") == 0

@@ -108,7 +108,7 @@ let before = null;
 
 function showReport(report) {
   const { node, headline, problems } = report;
-  setText(get("where"), `${node.cluster}, seen from node ${node.id}`);
+  setText(get("where"), `${node.cluster}, seen from node ${node.id} · trioraft ${node.trioraft}`);
   showHeadline(headline.title, headline.text, report.is_well ? "well" : headline.severity);
   get("also").hidden = problems.length < 2;
   showRows(get("problems"), problems.slice(1), (problem) => problem.kind + problem.title, (row, problem) => {
@@ -144,13 +144,14 @@ function showNodes(nodes) {
     const state = node.is_live ? up : node.silence === null ? "unreachable" : `unreachable for ${duration(node.silence)}`;
     const trip = node.is_live && node.round_trip ? `, round trip ${duration(node.round_trip)}` : "";
     if (!row.children.length) {
-      fill(row, { name: "", "quiet number": "", "quiet state": "", share: "" });
+      fill(row, { name: "", "quiet address": "", "quiet state": "", share: "", "quiet number": "" });
       const [name, , , share] = row.children;
       name.append(node.page ? make("a", { href: node.page }, `Node ${node.node}`) : `Node ${node.node}`);
       share.append(make("span"));
     }
-    const [, leads, how, share] = row.children;
-    setText(leads, `leads ${count(node.leads, "group")}`);
+    const [, address, how, share, leads] = row.children;
+    setText(address, node.address ?? "");
+    setText(leads, led ? `leads ${number.format(node.leads)} of ${count(led, "group")}` : "leads no group");
     const lag = node.behind >= BEHIND_SHOWN ? `, ${number.format(node.behind)} entries behind` : "";
     const leaving = node.is_decommissioned ? ", decommissioning" : "";
     const place = ["zone", "host"].map((level) => (node[level] ? `, ${level} ${node[level]}` : "")).join("");
@@ -165,7 +166,8 @@ function showGroups({ groups, troubled, without_majority: lost }) {
   const rest = sum > troubled.length ? ` Showing ${troubled.length}.` : "";
   const local = sum ? `Problems in ${number.format(sum)} of ${count(groups.open, "group")}.${rest}` : open;
   const without = groups.without_majority ? ` No majority in ${count(groups.without_majority, "group")} of the cluster.` : "";
-  setText(get("groups-text"), local + without);
+  const risk = groups.at_risk ? ` ${count(groups.at_risk, "group")} at risk: still serving, but one more failure stops ${groups.at_risk === 1 ? "it" : "them"}.` : "";
+  setText(get("groups-text"), local + without + risk);
   const causes = new Map(); // one cause often affects many groups
   const stopped = lost.map(({ group, name, text }) => ({ group, name, trouble: { text, answers: false } }));
   const others = troubled.filter(({ group, trouble }) => trouble?.kind !== "no-leader" || !lost.some((each) => each.group === group));
@@ -256,6 +258,7 @@ function showDisk({ disk, snapshots }) {
   const states = { works: "healthy", full: "full", slow: "stalled", failed: "failed" };
   showPairs(get("disk-rows"), [
     ["Disk", states[disk.state]],
+    ["Free space", disk.size ? `${size(disk.free)} of ${size(disk.size)}${disk.is_low ? " (low)" : ""}` : "unknown"],
     ["Write delay", disk.write_waits === null ? "unbounded" : disk.write_waits < 0.1 ? "none" : duration(disk.write_waits)],
     ["Sync method", disk.sync_method],
     ["Log in memory", size(disk.log_memory)],
@@ -345,14 +348,14 @@ function showList({ total, matching, groups }, search) {
   get("next").disabled = listStart + groups.length >= matching;
   showRows(get("all-rows"), groups, ({ id }) => id, (row, each) => {
     if (!row.children.length) row.append(make("button", { class: "name" }), make("span", { class: "quiet" }));
-    const { trouble, leader, replica, nodes } = each;
-    row.dataset.severity = trouble ? (trouble.answers ? "warning" : "failure") : leader === null ? "info" : "well";
+    const { trouble, at_risk: risk, leader, replica, nodes } = each;
+    row.dataset.severity = trouble ? (trouble.answers ? "warning" : "failure") : risk ? "warning" : leader === null ? "info" : "well";
     row.firstChild.onclick = () => explain(each);
     setText(row.firstChild, each.name ?? `Group ${each.id}`);
     const idle = { open: "no leader", closed: "closed here" }[replica] ?? "no replica here";
     const state = trouble ? trouble.kind.replaceAll("-", " ") : leader === null ? idle : `led by node ${leader}`;
     const place = nodes.length ? `on ${nameNodes(nodes)}` : null;
-    setText(row.lastChild, [each.class_name, place, state].filter(Boolean).join(" · "));
+    setText(row.lastChild, [each.class_name, place, state, risk && "at risk"].filter(Boolean).join(" · "));
   });
 }
 
@@ -401,7 +404,9 @@ function describeGroup(row, report) {
   const who = capitalize(nameGroup(row.name === null ? row.id : row.group, row.name));
   const waits = report?.pending ? describePending(report.pending) : "";
   const trouble = report && row.trouble?.kind !== "no-majority" ? report.trouble : row.trouble;
-  if (trouble) return `${who}: ${sentence(trouble.text)}${waits}`;
+  const risk = (report ?? row).at_risk;
+  if (trouble) return `${who}: ${sentence(trouble.text)}${risk ? ` ${sentence(risk.text)}` : ""}${waits}`;
+  if (risk) return `${who} is at risk: ${risk.text}.${waits}`;
   if (!report) return `${who} has no replica on this node. It is assigned to ${nameNodes(row.nodes)}.`;
   if (!report.role) return `${who} is on this node's disk and will be opened on demand.`;
   const led = report.leader === null ? "" : ` Node ${report.leader} leads.`;
