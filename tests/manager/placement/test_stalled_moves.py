@@ -18,11 +18,13 @@ from trioraft import (
     GroupConfig,
     PlacementConfig,
     PlacementError,
+    RaftGroup,
     StateMachine,
     command,
 )
 from trioraft.group import Trouble, driver_of
 from trioraft.manager._manager_base import parts_of
+from trioraft.manager.placement._reconciler import Reconciler
 from trioraft.storage import SimulatedDisk
 
 
@@ -174,6 +176,33 @@ async def test_the_old_replica_stays_until_another_node_can_replace_it() -> None
         await settle(cluster)
         assert voters(cluster, group_id) == [1, 2, 3]
         assert not node.get_group(group_id).status().learners
+
+
+async def test_a_move_first_removes_a_replica_that_was_lost_meanwhile(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    wait, change, targets = Reconciler._wait_briefly, RaftGroup.change_membership, []
+
+    async def lose_replica(reconciler: Reconciler, is_done: Any) -> None:
+        monkeypatch.setattr(Reconciler, "_wait_briefly", wait)
+        await rebuild(cluster, 2, group_id)
+        await trio.sleep(1)
+
+    async def record(group: RaftGroup, **target: Any) -> Any:
+        if driver_of(group).id == group_id:
+            targets.append(target["voters"])
+        return await change(group, **target)
+
+    async with with_ledger(set()) as (cluster, group_id):
+        await cluster.start(4)
+        await settle(cluster)
+        if not (group := cluster.nodes[1].group(group_id)).is_leader:
+            await group.transfer_leadership(1)
+        monkeypatch.setattr(Reconciler, "_wait_briefly", lose_replica)
+        monkeypatch.setattr(RaftGroup, "change_membership", record)
+        await cluster.nodes[1].up.rebalance(without=[3], wait=True)
+        assert 2 not in targets[0]
+        assert voters(cluster, group_id) == [1, 2, 4]
 
 
 @pytest.mark.parametrize("has_snapshot", [False, True])

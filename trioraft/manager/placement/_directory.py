@@ -698,7 +698,9 @@ class Directory(Replicated, is_base=True):
         if change is None or calls_of(self).state.level < STALLS_LEVEL:
             self._change(group_id, anew=anew)
         else:
-            change["mark"], change["anew"] = self.context.index, sorted({*change["anew"], *anew})
+            # NB: a new object, because a reconciler compares it with the one that it works on.
+            renewed = sorted({*change["anew"], *anew})
+            self.changing[group_id] = {**change, "mark": self.context.index, "anew": renewed}
 
     def _change(
         self,
