@@ -187,6 +187,16 @@ class Components:
             " and restart there"
         )
 
+    def why_learner_stopped(self) -> str | None:
+        """Describe a learner whose replica is known to have stopped, or return None."""
+        for node_id, reason in sorted(self.stopped_members):
+            if node_id in self.core.configuration.learners:
+                return (
+                    f"node {node_id} remains a learner, because its replica has stopped: {reason};"
+                    " remove the cause, and restart that node"
+                )
+        return None
+
     def stopped_error(self) -> GroupStoppedError:
         return GroupStoppedError(self.id, self.failure)
 

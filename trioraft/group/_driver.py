@@ -650,16 +650,6 @@ class Driver(Components):
             error = ChangeRefusedError(error.kind, self.why_learner_stopped() or str(error))
         token.fail(error)
 
-    def why_learner_stopped(self) -> str | None:
-        """Describe a learner whose replica is known to have stopped, or return None."""
-        for node_id, reason in sorted(self.stopped_members):
-            if node_id in self.core.configuration.learners:
-                return (
-                    f"node {node_id} remains a learner, because its replica has stopped: {reason};"
-                    " remove the cause, and restart that node"
-                )
-        return None
-
     def send(self, messages: Sequence[Message]) -> None:
         if self.host.older_nodes and (levels := self.requests.levels) is not None:
             messages = [each for each in messages if not levels.is_barred(each.target.node_id)]
