@@ -257,7 +257,7 @@ def explain(replica: Components, trouble: Trouble, now: Millis) -> str:
             text = next(filter(None, found_texts), None)
         case Trouble.CHANGE_WAITS:
             cause = (
-                replica.why_members_stopped()
+                replica.why_learner_stopped()
                 or _why_no_snapshot(replica)
                 or why_not_changed(core, now)
             )

@@ -224,6 +224,22 @@ async def test_a_numbered_group_reports_why_its_learner_stopped(has_snapshot: bo
         assert group.status().voters == {1, 2, 3}
 
 
+async def test_a_stalled_change_does_not_blame_the_voter_that_it_replaces() -> None:
+    broken = set[int]()
+    async with running_cluster(
+        nodes=4, members=[1, 2, 3], machine_of=lambda node_id: ledger_class(node_id, broken)()
+    ) as cluster:
+        leader = await cluster.leader(among={1, 2, 3})
+        group = leader.group()
+        broken.add(min({1, 2, 3} - {leader.node_id}))
+        await group.propose("pay")
+        with pytest.raises(ChangeRefusedError, match="node 4 is not responding"):
+            await group.change_membership(voters={1, 2, 3, 4} - broken)
+        driver = driver_of(group)
+        assert driver.find_problem() is Trouble.CHANGE_WAITS
+        assert "node 4 is not responding" in driver.describe_problem(Trouble.CHANGE_WAITS)
+
+
 async def test_a_move_to_a_node_with_older_code_reports_that() -> None:
     class Newer(Jobs):
         @command(version=2)
