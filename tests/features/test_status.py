@@ -163,6 +163,7 @@ def test_progress_text_of_membership_changes_and_transfers() -> None:
     assert change_text(learning, [1, 4]).startswith(
         "node 4 is catching up before it becomes a voter: 15"
     )
+    assert "node 4 is applying the log" in change_text(learning | {"last_index": 5}, [1, 4])
     assert change_text(learning, [1]) == "group 7: the change is in progress"
     assert transfer_text(REPORT) == "node 1 is waiting for its successor to catch up"
     assert transfer_text(REPORT | {"leader": None}) == "group 7 is electing a leader"

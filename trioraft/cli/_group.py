@@ -181,6 +181,8 @@ def change_text(report: Report, voters: Sequence[NodeId]) -> str:
         return "waiting for the joint configuration to commit"
     for member in report.get("members", ()):
         if member["node"] in voters and not member["votes"]:
+            if member["match_index"] == report["last_index"]:
+                return f"node {member['node']} is applying the log before it becomes a voter"
             behind = _behind(report["last_index"], member["match_index"])
             return f"node {member['node']} is catching up before it becomes a voter: {behind}"
     return f"{label_of(report)}: the change is in progress"
