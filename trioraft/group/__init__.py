@@ -104,6 +104,7 @@ from .snapshots._restoring import (
     defines as defines,
     refuse_generator as refuse_generator,
     run_in_thread as run_in_thread,
+    supports_snapshots as supports_snapshots,
 )
 from .snapshots._taking import judge as judge
 

@@ -59,7 +59,7 @@ from ..sessions import Waiter
 from ..wire import Comparison, ComparisonStep
 from ._context import Shared
 from ._views import IndexPassedError, ViewRequest
-from .snapshots._restoring import MadeDigest, defines, is_compared, run_in_thread
+from .snapshots._restoring import MadeDigest, is_compared, run_in_thread, supports_snapshots
 from .snapshots._taking import HANGING_SECONDS, LimiterSlot, SnapshotTaker, Verdict, condense, judge
 
 # The first and the longest interval between snapshot requests, in election timeouts.
@@ -85,9 +85,7 @@ class ReplicaRepair:
         self._key, self._machine, self._core = shared.key, shared.machine, shared.core
         self._applier, self._host, self._inbox = shared.applier, shared.host, shared.inbox
         self._taker, self._tasks = taker, shared.tasks
-        self.is_supported: Final = defines(shared.machine, "snapshot") and defines(
-            shared.machine, "restore"
-        )
+        self.is_supported: Final = supports_snapshots(shared.machine)
         self.difference: ReplicaDiffers | None = None
         """How this replica differs from the majority, or None."""
         self._digests: dict[str, bytes]  # this and the next one are set by `begin`

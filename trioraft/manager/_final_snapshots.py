@@ -18,7 +18,7 @@ import trio
 from .._errors import RaftError, StorageError
 from .._tasks import without_cancelled
 from .._types import EntryId, GroupId
-from ..group import Driver, defines, replays_user_code
+from ..group import Driver, replays_user_code, supports_snapshots
 from ..storage import DirectoryStorage, LogStorage, MultiRaftStorage
 from ._config import NodeContext
 
@@ -44,12 +44,7 @@ class FinalSnapshots:
     def add(self, group: Driver) -> None:
         """Note a group that has started."""
         machine = group.machine
-        if (
-            self._is_enabled
-            and replays_user_code(machine)
-            and defines(machine, "snapshot")
-            and defines(machine, "restore")
-        ):
+        if self._is_enabled and replays_user_code(machine) and supports_snapshots(machine):
             self._groups[group.id] = group
             self.storage_scope.shield = True
 

@@ -59,6 +59,11 @@ def defines(
     return getattr(getattr(machine, method), "__func__", None) is not getattr(StateMachine, method)
 
 
+def supports_snapshots(machine: StateMachine) -> bool:
+    """Return whether the state machine can both take and restore a snapshot."""
+    return defines(machine, "snapshot") and defines(machine, "restore")
+
+
 def refuse_generator(machine: StateMachine, method: Literal["snapshot", "save"]) -> None:
     """Reject a generator function, because the method must capture the state when it is called.
 

@@ -46,7 +46,7 @@ from ...wire import (
 from .._context import Shared
 from .._host import SendSnapshotPiece
 from ._receiving import verify_chunk
-from ._restoring import defines, read_manifest_of
+from ._restoring import read_manifest_of, supports_snapshots
 from ._taking import SnapshotTaker
 
 if TYPE_CHECKING:
@@ -399,7 +399,7 @@ class SnapshotSender:
         Return False if there is none.
         """
         machine = self._shared.machine
-        if not (defines(machine, "snapshot") and defines(machine, "restore")):
+        if not supports_snapshots(machine):
             self._warn(stream, f"{type(machine).__name__} lacks snapshot() or restore()")
             return False
         try:

@@ -7,13 +7,14 @@ from copy import copy
 
 from ..._types import NodeId
 from ._directory import Directory
+from ._layout import has_majority
 from ._plan import Planner
 
 
 def decommission_steps(directory: Directory, live: Collection[NodeId], node_id: NodeId) -> str:
     command = f"move its groups with `trioraft decommission {node_id}`"
     if any(
-        node_id in nodes and not _has_majority(nodes, live)
+        node_id in nodes and not has_majority(nodes, live)
         for nodes in {tuple(row["nodes"]) for row in directory.groups.values()}
     ):
         return (
@@ -43,13 +44,9 @@ def needs_new_node(directory: Directory, live: Collection[NodeId], node_id: Node
     view.groups = {
         each: directory.groups[each]
         for each in samples.values()
-        if _has_majority(directory.groups[each]["nodes"], live)
+        if has_majority(directory.groups[each]["nodes"], live)
     }
     marks = {node_id: False, **directory.decommissioned}
     planner = Planner(view, live, leaving=directory.leaving, decommissioned=marks)
     list(planner.moves(is_balancing=False))
     return any(stuck == node_id for _, stuck, _ in planner.stuck())
-
-
-def _has_majority(nodes: Collection[NodeId], live: Collection[NodeId]) -> bool:
-    return 2 * sum(each in live for each in nodes) > len(nodes)

@@ -39,6 +39,10 @@ _Domain: TypeAlias = tuple[str | None, str | None, NodeId | None]
 """A zone or host, as ``(zone, host, node)`` with None for what does not identify it."""
 
 
+def has_majority(members: Collection[NodeId], live: Collection[NodeId]) -> bool:
+    return 2 * sum(node_id in live for node_id in members) > len(members)
+
+
 def tolerated(voters: int) -> int:
     """Return how many voters a group of this size can lose."""
     return (voters - 1) // 2

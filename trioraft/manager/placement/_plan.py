@@ -31,7 +31,7 @@ from functools import cache
 from ..._types import GroupId, NodeId
 from ...client import PlannedMove
 from ._directory import Directory, GroupRow, joiners, preference, suitable, why_unfit
-from ._layout import Layout
+from ._layout import Layout, has_majority
 
 
 class Planner:
@@ -263,7 +263,7 @@ class Planner:
         return self._members.get(group_id) or frozenset(self._directory.groups[group_id]["nodes"])
 
     def _has_majority(self, members: Collection[NodeId]) -> bool:
-        return 2 * sum(node_id in self._live for node_id in members) > len(members)
+        return has_majority(members, self._live)
 
     def _move(
         self, group_id: GroupId, out: NodeId | None, into: NodeId | None, reason: str

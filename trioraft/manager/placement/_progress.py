@@ -15,6 +15,7 @@ from ..._errors import name_nodes
 from ..._types import GroupId, NodeId
 from ...client import PlannedMove
 from ._directory import Directory, joiners
+from ._layout import has_majority
 from ._plan import Planner
 from ._voters import choose_voters
 
@@ -121,7 +122,7 @@ def _in_flight(directory: Directory, live: Collection[NodeId]) -> Iterator[Plann
                 yield PlannedMove(
                     group=group_id, name=row["name"], out=node_id, into=node_id, reason=text
                 )
-            elif anew and not _why_no_quorum(row["nodes"], {*live} - anew):
+            elif anew and has_majority(row["nodes"], {*live} - anew):
                 yield PlannedMove(
                     group=group_id, name=row["name"], out=None, into=node_id, reason=_IN_PROGRESS
                 )

@@ -144,7 +144,7 @@ def finish(database: Database, token: str, size: int, *, replace: bool) -> None:
     except BaseException as error:  # noqa: ASYNC103  # runs in a thread, not in a task
         _files.create(part).unlink()
         # The pieces were checksummed, so the caller's file is corrupt, not this disk.
-        if _codes.code_of(error) & 0xFF not in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}:
+        if not _codes.is_corrupt(error):
             raise
         problem = str(error)
     else:
