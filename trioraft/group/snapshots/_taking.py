@@ -398,14 +398,14 @@ class SnapshotTaker:
         size = max(config.snapshot_bytes, weight)
         self.due_index, self.due_bytes = self._last.index + entries, self._bytes_then + size
         self._applier.call_bytes = size // entries  # a batched call counts like an entry
-        if not self._last.index and self._may_start_otherwise():
+        if not self._last.index and self._needs_early_snapshot():
             # A replay may yet show that the code has changed, and its state must not be saved then.
             if self._applier.applied_index < self._applier.replay_to:
                 self.due_index = min(self.due_index, self._applier.replay_to)
             else:
                 self.due_bytes = 1
 
-    def _may_start_otherwise(self) -> bool:
+    def _needs_early_snapshot(self) -> bool:
         """Whether a deploy can change an object's initial state. That state is not in the log, so
         only an early snapshot keeps a replay from starting with another.
         """
