@@ -50,7 +50,8 @@ Suggested reading order:
 2. `_configuration`, `_outline`, `_log`: membership and the log.
 3. `_roles`, `_progress`, `_replica`: a replica's state. `_config`: its limits and timeouts.
 4. `_raft`: `step`, the per-role handler tables, and `take_ready`.
-5. The protocol: `_election`, `_replication`, `_snapshots`, `_following`, `_reads`, `_membership`.
+5. The protocol: `_election`, `_replication`, `_snapshots`, `_following`, `_reads`, `_membership`,
+   `_promotion`.
 6. `_fast_path`: cheaper equivalents of the most common steps.
 
 This package uses no Trio, threads, clocks, files, sockets or global randomness. Encoding is in
