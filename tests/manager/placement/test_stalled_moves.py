@@ -15,6 +15,7 @@ from tests.support.manager.placement import Jobs, create, directory_of, placing,
 from trioraft import (
     ApplyContext,
     ChangeRefusedError,
+    ConfigError,
     GroupConfig,
     PlacementConfig,
     PlacementError,
@@ -123,6 +124,17 @@ async def test_a_group_does_not_grow_by_replicas_that_stop() -> None:
         await restart(cluster, 3)
         await node.rebalance(wait=True)
         assert voters(cluster, group_id) == [1, 2, 3]
+
+
+async def test_a_stalled_learner_does_not_count_as_a_second_copy() -> None:
+    async with with_ledger({2, 3}, replicas=1) as (cluster, _):
+        await settle(cluster)
+        [left] = await cluster.nodes[2].up.decommission(1, force=True)
+        assert "no method pay" in left.reason
+        await cluster.stop(1)
+        await trio.sleep(10)
+        with pytest.raises(ConfigError, match="the only replica of 1 group: 'ledger'"):
+            await cluster.nodes[2].up.forget_node(1)
 
 
 async def rebuild(cluster: Cluster, node_id: int, group_id: int) -> None:

@@ -36,7 +36,7 @@ from ...client import (
 from .._config import PlacementConfig
 from .._parts import NodeParts
 from ._advice import decommission_steps, needs_new_node
-from ._directory import Directory
+from ._directory import Directory, joiners
 from ._progress import MOVES_MAX, blocked_move, remaining_moves, why_nothing_moves, why_voter_stays
 
 GROUPS_MAX: Final = 1000
@@ -192,7 +192,7 @@ class Decommissioner:
         if (directory := _local_directory(self._parts)) is None:
             return
         if not force and (held := _held_by(directory, node_id)):
-            only = [each for each in held if directory.groups[each]["nodes"] == [node_id]]
+            only = [each for each in held if _is_only_holder(directory, each, node_id)]
             names = [repr(directory.groups[each]["name"]) for each in only or held]
             steps = decommission_steps(directory, self._parts.directory.live(), node_id)
             raise ConfigError(
@@ -304,6 +304,13 @@ async def survey_groups(parts: NodeParts, node_id: NodeId) -> set[GroupId]:
     for peer in filter(parts.peers.is_live, busy):
         raise BusyError(f"node {peer} is too busy to list the groups of node {node_id}: retry")
     return found
+
+
+def _is_only_holder(directory: Directory, group_id: GroupId, node_id: NodeId) -> bool:
+    """Return whether a node has a group's only replica, before or after any move in flight."""
+    nodes, change = directory.groups[group_id]["nodes"], directory.changing.get(group_id)
+    before = {*nodes} if change is None else {*nodes, change["out"]} - {None, *joiners(change)}
+    return nodes == [node_id] or before == {node_id}
 
 
 def _held_by(directory: Directory, node_id: NodeId) -> list[GroupId]:
