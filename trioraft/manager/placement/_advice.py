@@ -19,7 +19,7 @@ def decommission_steps(directory: Directory, live: Collection[NodeId], node_id: 
     ):
         return (
             "first bring back, recover or delete its groups that have no majority"
-            f" (docs/backup.md), and then {command}"
+            f" (deleting loses even a last copy; see docs/backup.md), and then {command}"
         )
     if needs_new_node(directory, live, node_id):
         at = directory.locations.get(node_id)
