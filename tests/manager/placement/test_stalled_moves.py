@@ -276,3 +276,10 @@ async def test_a_move_to_a_node_with_older_code_reports_that() -> None:
         await restart(cluster, 4)
         await node.rebalance(without=[3], wait=True)
         assert voters(cluster, directory_of(cluster.nodes[1]).names["jobs"]) == [1, 2, 4]
+
+
+async def test_force_does_not_give_up_a_last_copy_whose_move_has_stalled() -> None:
+    async with with_ledger({2, 3, 4}, replicas=1) as (cluster, group_id):
+        with pytest.raises(PlacementError, match="'ledger' cannot leave node 1"):
+            await cluster.nodes[2].up.decommission(1, force=True)
+        assert voters(cluster, group_id) == [1]

@@ -134,6 +134,8 @@ class Decommissioner:
             obstacle = why_nothing_moves(directory, live)
         elif DIRECTORY in blocked:  # not even force leaves it behind
             obstacle = describe_blocked([blocked[DIRECTORY]])
+        elif node_id in live and (stalled := _stalled_last_copies(directory, node_id, blocked)):
+            obstacle = describe_blocked(stalled)  # nor these: the new replica may only be slow
         elif node_id in status.voters | status.outgoing:
             pending = f"node {node_id} is handing over its vote in the group directory"
         elif node_id in live and self._is_deleting(directory, node_id):
@@ -311,6 +313,16 @@ def _is_only_holder(directory: Directory, group_id: GroupId, node_id: NodeId) ->
     nodes, change = directory.groups[group_id]["nodes"], directory.changing.get(group_id)
     before = {*nodes} if change is None else {*nodes, change["out"]} - {None, *joiners(change)}
     return nodes == [node_id] or before == {node_id}
+
+
+def _stalled_last_copies(
+    directory: Directory, node_id: NodeId, blocked: dict[GroupId, PlannedMove]
+) -> list[PlannedMove]:
+    return [
+        move
+        for group_id, move in blocked.items()
+        if directory.why_stalled(group_id) and _is_only_holder(directory, group_id, node_id)
+    ]
 
 
 def _held_by(directory: Directory, node_id: NodeId) -> list[GroupId]:
