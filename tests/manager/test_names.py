@@ -128,6 +128,8 @@ async def test_a_failing_cluster_shows_no_id(caplog: pytest.LogCaptureFixture) -
         assert explain_text(group_report(node.up, group.id)) == "group 'my orders' is healthy"
         logging.getLogger("trioraft.storage").warning("group %d: a test", group.id)
         assert caplog.messages[-1] == "group 'my orders': a test"
+        for group_id in (DIRECTORY, group.id):  # the status quotes the first one that fails
+            await node.group(group_id).transfer_leadership(1)
         await cluster.crash(2, 3)
         await trio.sleep(30)
         await eventually(lambda: len(group_rows(node.up, troubled=True)) == 2)

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import logging
 import weakref
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
@@ -51,7 +52,7 @@ class DatabaseChecks:
         self._hosting, self._on_corrupt = hosting, on_corrupt
         self._results = dict[GroupId, _Result]()
         self._due, self._running = set[GroupId](), set[GroupId]()
-        self._changed = trio.Event()
+        self._nursery: trio.Nursery | None = None
         self._limiter = trio.CapacityLimiter(_AT_ONCE)
 
     def _machine(self, group_id: GroupId) -> ReplicatedDatabase | None:
@@ -77,7 +78,7 @@ class DatabaseChecks:
         """Check a group's database soon, if it has one that is not known to be corrupt."""
         if self._machine(group_id) is not None and self.corruption(group_id) is None:
             self._due.add(group_id)
-            self._changed.set()
+            self._start_due()
 
     def is_sound(self, group_id: GroupId, election_timeout: float) -> bool | None:
         """Return the result of a recent check. Without one, start it and return None."""
@@ -91,15 +92,21 @@ class DatabaseChecks:
             self.request(group_id)
         return None
 
-    async def run(self) -> None:
-        """Run the requested checks until cancelled."""
-        async with trio.open_nursery() as nursery:
-            while True:
-                self._changed = trio.Event()
-                for group_id in sorted(self._due - self._running):
-                    self._running.add(group_id)
-                    nursery.start_soon(self._check_when_due, group_id, name="check database")
-                await self._changed.wait()
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Run the requested checks during the block."""
+        async with trio.open_nursery() as self._nursery:
+            try:
+                self._start_due()
+                yield
+            finally:
+                self._nursery = None
+
+    def _start_due(self) -> None:
+        if self._nursery is not None:
+            for group_id in sorted(self._due - self._running):
+                self._running.add(group_id)
+                self._nursery.start_soon(self._check_when_due, group_id, name="check database")
 
     async def _check_when_due(self, group_id: GroupId) -> None:
         if (last := self._result(group_id)) is not None:
@@ -117,7 +124,7 @@ class DatabaseChecks:
                 if is_undecided and self._hosting.failure_of(group_id) is not None:
                     self._due.add(group_id)  # a stopped replica raises no further alarm
         self._running.discard(group_id)
-        self._changed.set()
+        self._start_due()
         if self.corruption(group_id) is not None:
             self._on_corrupt(group_id)
 

@@ -80,8 +80,7 @@ class Repairer:
 
     async def run(self) -> None:
         """Repair until cancelled."""
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._book.databases.run, name="database checks")
+        async with self._book.databases.running():
             await self._repair()
 
     async def _repair(self) -> None:
