@@ -7,6 +7,7 @@ import re
 import pytest
 import trio
 
+from tests.support.disasters.site import RELEASE_STEP, Code
 from tests.support.manager.disputes import disputed, origins, replica
 from tests.support.manager.repair import members, problems, set_aside
 
@@ -35,3 +36,15 @@ async def test_the_command_in_the_status_makes_the_replicas_agree(
         assert await site.write(name) == [-kept, 2]
         await trio.sleep(2)
         assert origins(site) == [kept] * 3
+
+
+async def test_the_leaders_state_survives_the_deploy_of_the_fix(tmp_path, monkeypatch):
+    async with disputed(tmp_path, monkeypatch) as site:
+        await site.write("notes")
+        await trio.sleep(2)
+        await site.stop([1, 2, 3])
+        Code.offset = RELEASE_STEP
+        await site.start([1, 2, 3])
+        await site.settle()
+        assert (await site.run("repair notes --keep 1 --yes")).code == 0
+        assert await site.write("notes") == [-1, 2, 3]

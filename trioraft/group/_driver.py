@@ -609,12 +609,11 @@ class Driver(Components):
         """Whether this stopped replica has commands to replay, and a state that is safe to keep
         instead. Its tasks must have exited. Completes the replay record.
         """
-        applier, check, agreement = self.applier, self.state_check, self._agreement
+        applier, check = self.applier, self.state_check
         if self.failure is not None or applier.halted is not None or applier.is_restoring:
             return False
-        # A replay may repair a state that is in doubt, and a snapshot would preserve it.
-        if agreement is not None and agreement.disagreement is not None:
-            return False
+        # A replay undoes what a query has changed, and a snapshot would preserve it. A state on
+        # which no majority agrees is kept, because the operator may choose it.
         if check is not None and (check.changed_by or check.changed_near):
             return False
         snapshot = self.core.snapshot.index
