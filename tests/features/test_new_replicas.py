@@ -56,6 +56,25 @@ async def test_a_named_group_keeps_its_history_after_a_deploy(tmp_path, monkeypa
         assert "diverged" not in caplog.text
 
 
+@pytest.mark.parametrize("restarted", [[1, 2, 3], [2]])
+async def test_a_deploy_in_the_middle_of_a_move(tmp_path, monkeypatch, restarted):
+    async with sites.open_site(tmp_path, monkeypatch, 3, random.Random(1)) as site:
+        await site.create("notes", 1)
+        group = site.up[1].get_group(site.ids["notes"])
+        behind = trioraft.ChangeRefusedError("learner_behind", "it is slow")
+        with patch("trioraft.core._membership.promotion_error", return_value=behind):
+            await site.run("rebalance --without 1")
+            await eventually(lambda: group.status().learners == {2})
+            await eventually(lambda: site.up[2].get_group(group.id).machine.lines == [1])
+            await site.stop([2])
+            await group.machine.add(2)
+            await site.stop(restarted)
+        sites.Code.offset = sites.RELEASE_STEP
+        await site.start(restarted)
+        assert (await site.run("rebalance --without 1 --wait")).code == 0
+        assert await site.write("notes") == [1, 2]
+
+
 @pytest.mark.parametrize("in_thread", [False, True])
 async def test_new_nodes_run_no_command_from_before_they_joined(in_thread):
     """The new nodes have new code, and the leader has not even restarted."""

@@ -5,7 +5,8 @@
 cannot cost the group its quorum (dissertation 4.2.1). The leader takes each step when the previous
 one is committed:
 
-1. New voters that are not yet members are added as learners.
+1. New voters that are not yet members are added as learners. One that `is_outdated` is removed,
+   and added again.
 2. When they have all caught up, the target configuration is appended, or a joint configuration if
    more than one voter changes.
 3. The joint configuration is replaced by the target, if necessary by the next leader
@@ -68,6 +69,7 @@ from ._messages import (
 )
 from ._progress import Progress, send_commit
 from ._promotion import (
+    is_outdated,
     promotion_error,
     replication_error,
     silent_at,
@@ -106,14 +108,7 @@ def on_change_members(replica: Replica, state: Leader, event: ChangeMembers, now
     state.change = Change(event.token, target, replica.log.commit_index, now)
     for progress in learners:
         progress.forget_applied()  # it may have stopped or diverged since its last report
-    strangers = target.voters - {*configuration.members()}
-    if strangers:
-        learning = Target(configuration.voters, configuration.learners | strangers)
-        append_configuration(
-            replica, state, simple(configuration, learning, _next_entry(replica)), now
-        )
-    else:
-        continue_change(replica, state, now)
+    continue_change(replica, state, now)
 
 
 def _check_ready(replica: Replica, state: Leader, event: ChangeMembers) -> None:
@@ -168,6 +163,11 @@ def continue_change(replica: Replica, state: Leader, now: Millis) -> None:
         or not replica.log.is_configuration_committed
     ):
         return
+    learners = replica.configuration.learners
+    if strangers := change.target.voters - {*replica.configuration.members()}:
+        change.needed = replica.log.commit_index
+        _set_learners(replica, state, change, learners | strangers, now)
+        return
     newcomers = [
         state.members[node_id]
         for node_id in sorted(change.target.voters - replica.configuration.voters)
@@ -180,7 +180,10 @@ def continue_change(replica: Replica, state: Leader, now: Millis) -> None:
         if (error := promotion_error(replica, progress, change.needed, now)) is not None:
             errors[progress] = error
     if not errors:
-        _go_towards_target(replica, state, change, now)
+        if outdated := {each.member.node_id for each in newcomers if is_outdated(replica, each)}:
+            _set_learners(replica, state, change, learners - outdated, now)
+        else:
+            _go_towards_target(replica, state, change, now)
         return
     timing, waited = replica.timing, now - change.begun
     final = next((error for error in errors.values() if error.kind == "mismatch"), None)
@@ -219,6 +222,14 @@ def why_not_changed(replica: Replica, now: Millis) -> str | None:
         if error is not None:
             return str(error)
     return None
+
+
+def _set_learners(
+    replica: Replica, state: Leader, change: Change, learners: frozenset[NodeId], now: Millis
+) -> None:
+    change.deadline, target = NEVER, Target(replica.configuration.voters, learners)
+    configuration = simple(replica.configuration, target, _next_entry(replica))
+    append_configuration(replica, state, configuration, now)
 
 
 def _go_towards_target(replica: Replica, state: Leader, change: Change, now: Millis) -> None:

@@ -180,6 +180,8 @@ class Progress:
     is_detached: bool = False
     """The member is not attached, so its node heartbeats do not show that it follows this leader.
     """
+    is_down: bool = False
+    """There was a `PeerDown`, and no `PeerUp` since. Responses can overtake that event."""
     commit_sent: Index = 0
     """The highest commit index sent to the member."""
     commit_known: Index = 0
@@ -207,6 +209,10 @@ class Progress:
     """
     streams_failed: int = 0
     """The number of consecutive failed snapshot transfers."""
+    is_seeded: bool = False
+    """This leader has started a new replica's transfer to the member, and its node has not
+    restarted since.
+    """
     may_replay: bool = False
     """The member has received a snapshot, or there is none to send, so it gets the log even if it
     is new.
@@ -443,6 +449,7 @@ class Progress:
         """Pause replication because the member's node is down, until it is back or the member sends
         a message.
         """
+        self.is_down = True
         if not (self.is_streaming or self.is_live(now)):
             self._pause()
 
@@ -450,10 +457,10 @@ class Progress:
         """Record that the member's node is up again. If it restarted, the member has lost its
         volatile state.
         """
-        self.is_detached = False
+        self.is_detached = self.is_down = False
         if restarted:
             self.commit_sent = self.commit_known = self.applied = 0
-            self.has_answered = False
+            self.has_answered = self.is_seeded = False
 
     def _pause(self) -> None:
         self._probe_again()

@@ -86,6 +86,8 @@ def promotion_error(
         return error
     if progress.is_detached:  # its last message may be that it has stopped
         return _silent(progress)
+    if progress.is_seeded and progress.is_down:  # `PeerUp` will tell whether it has restarted
+        return _silent(progress)
     if progress.applied < needed:
         text = (
             f"node {progress.member.node_id} has applied {progress.applied} of {needed} entries"
@@ -93,6 +95,15 @@ def promotion_error(
         )
         return ChangeRefusedError("learner_behind", text)
     return None
+
+
+def is_outdated(replica: Replica, progress: Progress) -> bool:
+    """Whether a learner must join again, and so get a new snapshot, before it replaces a voter.
+
+    After a restart of its node or of the leader, it may have applied old entries with new code.
+    The learners of a numbered group stay, because the application would see their removal.
+    """
+    return replica.snapshots_first and replica.is_placed and not progress.is_seeded
 
 
 def silent_at(replica: Replica, progress: Progress, now: Millis) -> Millis:

@@ -104,6 +104,7 @@ def send_snapshot(replica: Replica, progress: Progress, covers: Index = 0) -> No
     """
     if progress.member.node_id not in replica.streams:
         progress.snapshot_started(max(replica.snapshot.index, covers))
+        progress.is_seeded |= covers > 0
         _start_stream(replica, progress, covers)
 
 
