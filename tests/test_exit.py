@@ -12,7 +12,9 @@ from tests.support.serve.kit import ALONE
 pytestmark = pytest.mark.processes
 
 PRELUDE = """
-import asyncio, atexit, sys, threading, time, traceback
+import asyncio, atexit, gc, sys, threading, time, traceback
+
+gc.disable()  # a collection inside `_current_frames` can deadlock
 
 def threads_in(name):
     stacks = [traceback.walk_stack(frame) for frame in sys._current_frames().values()]
@@ -77,11 +79,12 @@ threading.Thread(target=rows.put, args=[ROWS], daemon=True).start()
 until_in("_YieldingStream.write")
 """,
     "a snapshot of trioraft serve": """
-import os, signal, tempfile, trioraft.cli
+import os, signal, socket, tempfile, trioraft.cli
 path = (directory := tempfile.TemporaryDirectory()).name + "/socket"
+os.environ["NOTIFY_SOCKET"] = f"{path}.notices"
+(notices := socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)).bind(f"{path}.notices")
 def use():
-    while not os.path.exists(path):
-        time.sleep(0.01)
+    notices.recv(100)  # the node is ready
     with trioraft.blocking.connect([f"unix:{path}"]) as cluster:
         rows = cluster.create_group("rows", Rows, replicas=1)
         while not threads_in("_YieldingStream.write"):

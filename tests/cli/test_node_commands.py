@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -36,7 +37,7 @@ def test_status(here: dict[int, str]) -> None:
     ran = run("status")
     assert ran.err == ""
     words, nodes, rest = ran.out.split("\n\n")
-    assert words.startswith("node 1 of cluster 'demo'\n")
+    assert words.startswith(f"node 1 of cluster 'demo', trioraft {version('trioraft')}\n")
     # A busy host may block the event loop, which the node reports as a warning.
     assert ran.code == int("All is well. 30 groups are available, and 4 nodes are up." not in words)
     assert [line.split()[0] for line in nodes.splitlines()] == ["node", "1", "2", "3", "4"]

@@ -129,8 +129,8 @@ async def test_a_group_does_not_grow_by_replicas_that_stop() -> None:
 async def test_a_stalled_learner_does_not_count_as_a_second_copy() -> None:
     async with with_ledger({2, 3}, replicas=1) as (cluster, _):
         await settle(cluster)
-        [left] = await cluster.nodes[2].up.decommission(1, force=True)
-        assert "no method pay" in left.reason
+        with pytest.raises(PlacementError, match=r"cannot leave node 1.*no method pay"):
+            await cluster.nodes[2].up.decommission(1, force=True)
         await cluster.stop(1)
         await trio.sleep(10)
         with pytest.raises(ConfigError, match="the only replica of 1 group: 'ledger'"):
@@ -276,10 +276,3 @@ async def test_a_move_to_a_node_with_older_code_reports_that() -> None:
         await restart(cluster, 4)
         await node.rebalance(without=[3], wait=True)
         assert voters(cluster, directory_of(cluster.nodes[1]).names["jobs"]) == [1, 2, 4]
-
-
-async def test_force_does_not_give_up_a_last_copy_whose_move_has_stalled() -> None:
-    async with with_ledger({2, 3, 4}, replicas=1) as (cluster, group_id):
-        with pytest.raises(PlacementError, match="'ledger' cannot leave node 1"):
-            await cluster.nodes[2].up.decommission(1, force=True)
-        assert voters(cluster, group_id) == [1]
