@@ -429,9 +429,10 @@ def test_a_corrupt_file_is_reported_with_its_path(replica: Replica) -> None:
         each.unlink()
     (damaged / path.name).write_bytes(b"no database" * 1000)
     with pytest.raises(
-        StorageError, match="database is corrupt.*stop the node, move .*/damaged away"
+        StorageError, match="database is corrupt.*leave its files in place.*troubleshooting"
     ) as caught:
         Replica(damaged)
+    assert " away" not in str(caught.value)
     assert caught.value.kind == "corrupt"
     shutil.rmtree(damaged)
     assert Replica(damaged).applied == 0

@@ -156,5 +156,8 @@ from ._messages import (
     TimeoutNow as TimeoutNow,
 )
 from ._outline import Outline as Outline
-from ._promotion import why_not_promoted as why_not_promoted
+from ._promotion import (
+    receiving_learners as receiving_learners,
+    why_not_promoted as why_not_promoted,
+)
 from ._raft import Raft as Raft

@@ -16,7 +16,7 @@ from __future__ import annotations
 from typing import Final
 
 from .._errors import ChangeRefusedError
-from .._types import LONG_AGO, Index, Millis
+from .._types import LONG_AGO, Index, Millis, NodeId
 from ._progress import Progress, ProgressState, Promotion
 from ._replica import Replica
 from ._roles import Leader
@@ -145,6 +145,15 @@ def why_not_promoted(replica: Replica, now: Millis) -> str | None:
             if (error := stall_error(replica, state.members[node_id], now)) is not None:
                 return str(error)
     return None
+
+
+def receiving_learners(replica: Replica) -> list[NodeId]:
+    """On a leader, return the learners that a change promotes and that are receiving a snapshot."""
+    state = replica.state
+    if not isinstance(state, Leader) or state.change is None:
+        return []
+    wanted = state.change.target.voters & replica.configuration.learners
+    return sorted(each for each in wanted if state.members[each].is_streaming)
 
 
 def _lacks_log(replica: Replica, progress: Progress) -> bool:

@@ -17,7 +17,15 @@ from typing import TYPE_CHECKING, Final
 
 from .._errors import StateMachineError, explain as explain_error, name_nodes
 from .._types import Millis
-from ..core import Role, age_of, why_behind, why_not_changed, why_not_committed
+from ..core import (
+    Role,
+    age_of,
+    receiving_learners,
+    why_behind,
+    why_not_changed,
+    why_not_committed,
+    why_not_promoted,
+)
 from ._components import pending_of
 from ._leadership import why_not_applied
 
@@ -219,6 +227,16 @@ def _why_no_snapshot(replica: Components) -> str | None:
     return f"{text}. It is replaced automatically: check the disk of node {me}"
 
 
+def _why_change_waits(replica: Components, now: Millis) -> str:
+    core = replica.core
+    stall = (
+        replica.why_learner_stopped() or _why_no_snapshot(replica) or why_not_promoted(core, now)
+    )
+    if not stall and (nodes := receiving_learners(core)):
+        return f"a membership change is waiting for the snapshot transfer to {name_nodes(nodes)}"
+    return f"a membership change is stalled: {stall or why_not_changed(core, now)}"
+
+
 def explain(replica: Components, trouble: Trouble, now: Millis) -> str:
     """Return one sentence that describes a problem and its remedy."""
     core, agreement = replica.core, replica.agreement_if_created
@@ -256,12 +274,7 @@ def explain(replica: Components, trouble: Trouble, now: Millis) -> str:
             found_texts = (core.mismatch_with(node_id, now) for node_id in core.mismatches)
             text = next(filter(None, found_texts), None)
         case Trouble.CHANGE_WAITS:
-            cause = (
-                replica.why_learner_stopped()
-                or _why_no_snapshot(replica)
-                or why_not_changed(core, now)
-            )
-            text = f"a membership change is stalled: {cause}"
+            text = _why_change_waits(replica, now)
         case Trouble.MEMBER_BEHIND:
             text = _why_too_old(replica) or _why_no_snapshot(replica) or why_behind(core, now)
         case Trouble.SNAPSHOT if replica.taker.failure is not None:

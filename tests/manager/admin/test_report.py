@@ -186,6 +186,24 @@ async def test_non_member_replicas_explain_their_state() -> None:
         assert "use another node" in str(removed.explain())
 
 
+async def test_a_change_that_waits_for_a_transfer_is_not_called_stalled() -> None:
+    config = trioraft.MultiRaftConfig(snapshot_bandwidth=10_000, snapshot_piece_bytes=1024)
+    group_config = trioraft.GroupConfig(keep_entries=0)
+    async with running_cluster(
+        nodes=4, members={1, 2, 3}, config=config, group_config=group_config
+    ) as cluster:
+        group = (await cluster.leader()).group()
+        await group.propose(cluster.rng.randbytes(80_000))
+        await group.snapshot()
+        await cluster.join(4)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lambda: group.change_membership(voters={1, 2, 3, 4}))
+            await trio.sleep(3)
+            assert driver_of(group).find_problem() is Trouble.CHANGE_WAITS
+            text = driver_of(group).describe_problem(Trouble.CHANGE_WAITS)
+            assert text == "a membership change is waiting for the snapshot transfer to node 4"
+
+
 async def test_a_group_bootstrapped_twice_is_reported() -> None:
     async with running_cluster(groups=0) as cluster:
         first, second, third = (cluster.nodes[node_id] for node_id in (1, 2, 3))

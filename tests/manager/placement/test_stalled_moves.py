@@ -6,6 +6,7 @@ import random
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -24,6 +25,7 @@ from trioraft import (
     command,
 )
 from trioraft.group import Trouble, driver_of
+from trioraft.manager import node_report
 from trioraft.manager._manager_base import parts_of
 from trioraft.manager.placement._reconciler import Reconciler
 from trioraft.storage import SimulatedDisk
@@ -135,6 +137,52 @@ async def test_a_stalled_learner_does_not_count_as_a_second_copy() -> None:
         await trio.sleep(10)
         with pytest.raises(ConfigError, match="the only replica of 1 group: 'ledger'"):
             await cluster.nodes[2].up.forget_node(1)
+
+
+async def test_a_stopped_learner_is_removed_only_once_it_is_given_up() -> None:
+    async with with_ledger({3}, replicas=2) as (cluster, group_id):
+
+        def is_kept() -> bool:
+            return parts_of(cluster.nodes[3].up).storage.recovered[group_id].tombstone is None
+
+        node = cluster.nodes[1].up
+        await node.resize_group("ledger", replicas=3)
+        with pytest.raises(PlacementError, match="no method pay"):
+            await node.rebalance(wait=True)
+        assert is_kept()
+        await node.resize_group("ledger", replicas=2)
+        await cluster.stop(3)
+        await trio.sleep(10)
+        await node.rebalance(without=[3], wait=True)
+        await cluster.start(3)
+        await trio.sleep(20)
+        assert not is_kept()
+        assert parts_of(cluster.nodes[3].up).hosting.startup.why_not_ready() is None
+        assert voters(cluster, group_id) == [1, 2]
+
+
+async def test_the_status_explains_a_move_to_a_node_with_an_older_release() -> None:
+    async with placing(3, started=[1]) as cluster:
+        with patch("trioraft._features.FEATURE_LEVEL", 5):
+            await cluster.start(3)
+        await cluster.start(2)
+        await create(cluster, 1, replicas=1)
+        node = cluster.nodes[1].up
+        await trio.sleep(10)
+        await node.resize_group("jobs 0", replicas=3)
+        await node.rebalance()
+        for second in range(40):
+            await trio.sleep(1)
+            for node_id in 1, 2:
+                text = str(node_report(cluster.nodes[node_id].up)["problems"])
+                assert "majority" not in text
+                if second > 5:
+                    assert "A move of group 'jobs 0' is blocked" in text
+                    assert "on node 3 does not support: upgrade trioraft there" in text
+        await restart(cluster, 3)
+        await node.rebalance(wait=True)
+        await settle(cluster)
+        assert "blocked" not in str(node_report(node)["problems"])
 
 
 async def rebuild(cluster: Cluster, node_id: int, group_id: int) -> None:

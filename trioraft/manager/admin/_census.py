@@ -245,7 +245,7 @@ class Census:
         now = trio.current_time()
         age = now - self._doubtful.setdefault(group_id, now)
         change = directory.changing.get(group_id)
-        is_moving = change is not None and self._me in (change["into"], change["out"])
+        is_moving = change is not None and self._me in (*joiners(change), change["out"])
         is_new = self._me in directory.groups[group_id]["unbegun"]
         if fault is Fault.FAILED or group_id in self._faults:
             grace = 0
@@ -356,7 +356,7 @@ def _find_lost(
             if 2 * len(faults) < len(nodes):
                 continue
             if (change := directory.changing.get(group_id)) is not None:
-                old = [each for each in (*nodes, change["out"]) if each and each != change["into"]]
+                old = {each for each in (*nodes, change["out"]) if each} - {*joiners(change)}
                 if 2 * len(_faults_of(group_id, old, accounts)) < len(old):
                     continue
             lost[group_id] = LostGroup(directory.groups[group_id]["name"], nodes, faults)

@@ -94,6 +94,7 @@ def find_problems(
                     text = f"{dependents} {sentence(text)}"
                 yield Problem("node", title, text)
         yield from find_missing_directory(parts)
+    yield from _rejected_moves(parts)
     yield from find_short_groups(parts)
     yield from find_group_problems(parts, "groups-impaired", for_peers)
     yield from _node_warnings(parts, for_peers)
@@ -102,6 +103,16 @@ def find_problems(
         yield from find_exposure(parts)
     for kind in WARNING_KINDS.values():
         yield from find_group_problems(parts, kind, for_peers)
+
+
+def _rejected_moves(parts: NodeParts) -> Iterator[Problem]:
+    """Report the named groups led here that reject a new member."""
+    if rejections := parts.directory.rejections():
+        group_id, text = min(rejections.items())
+        title = f"A move of group {group_id} is blocked"
+        if len(rejections) > 1:
+            title, text = f"{len(rejections):,} moves are blocked", f"group {group_id}: {text}"
+        yield Problem("move-blocked", title, text)
 
 
 def _node_warnings(parts: NodeParts, for_peers: bool) -> Iterator[Problem]:

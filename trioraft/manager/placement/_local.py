@@ -27,6 +27,22 @@ class LocalDirectory:
         """None if placement is not enabled on this node, or could not open the replica."""
         self.is_named_only = False
         """Whether no application can call `add_group` in this process."""
+        self._rejections = dict[GroupId, tuple[str, float]]()
+
+    def note_rejection(self, group_id: GroupId, reason: str, *, until: float) -> None:
+        """Remember why a group led here has rejected a new member outright.
+
+        The directory cannot store that while one of its own members runs an older release.
+        """
+        self._rejections[group_id] = reason, until
+
+    def rejections(self) -> dict[GroupId, str]:
+        """Return the reasons given to `note_rejection` that still apply, and forget the others."""
+        now, changing = trio.current_time(), () if self.group is None else self.directory.changing
+        self._rejections = {
+            g: each for g, each in self._rejections.items() if now < each[1] and g in changing
+        }
+        return {group_id: reason for group_id, (reason, _) in self._rejections.items()}
 
     def name_of(self, group_id: GroupId) -> str | None:
         """Return a named group's name from the local directory replica."""

@@ -91,8 +91,6 @@ class Reconciler:
         """What cancels the task, and the lock that it holds while it runs."""
         self._in_flight = set[GroupId]()
         """Groups whose membership this node is currently changing."""
-        self._rejections = dict[GroupId, tuple[str, float]]()
-        """Why a group has just rejected a new member outright, and when to forget that."""
         self._renewed = dict[GroupId, Mark]()
         """The changes for which this node has removed the previous replicas (`Change.anew`)."""
         self._reported = dict[GroupId, Mark]()
@@ -383,7 +381,7 @@ class Reconciler:
         status = group.status()
         if status.is_removed or not status.voters:
             return True
-        if group.leader is None:
+        if group.leader is None and group.failure is None:
             # Waiting for a leader makes the replica contact its peers, which tell it if it was
             # removed.
             with trio.move_on_after(self._election_timeout):
@@ -394,9 +392,11 @@ class Reconciler:
         """Return whether the group has settled without this node, according to the directory.
 
         The peers that a replica knows may all have left the group too, and then none can tell it.
+        Nor can they tell a stopped replica, which still names the last leader that it knew.
         """
         before = group.status()
-        if before.leader is not None or group_id in self._local.directory.changing:
+        is_led = before.leader is not None and group.failure is None
+        if is_led or group_id in self._local.directory.changing:
             return False
         with trio.move_on_after(self._election_timeout):
             directory = await self._local.caught_up()
@@ -407,7 +407,7 @@ class Reconciler:
                 row is not None
                 and self._me not in row["nodes"]
                 and group_id not in directory.changing
-                and (after.leader, after.last_index) == (None, before.last_index)
+                and (after.leader, after.last_index) == (before.leader, before.last_index)
             )
         return False
 
@@ -415,8 +415,7 @@ class Reconciler:
 
     async def _report_stalls(self) -> None:
         """Tell the directory which changes of the groups led here have stalled or resumed."""
-        directory, now = self._local.directory, trio.current_time()
-        self._rejections = {g: each for g, each in self._rejections.items() if now < each[1]}
+        directory, rejections = self._local.directory, self._local.rejections()
         if calls_of(directory).state.level < STALLS_LEVEL:
             return
         marks, reasons = dict[GroupId, Mark](), dict[GroupId, str]()
@@ -424,7 +423,7 @@ class Reconciler:
             driver = self._hosting.running.get(group_id)
             if driver is None or driver.leader != self._me or len(marks) == _AT_ONCE:
                 continue
-            rejection, _ = self._rejections.get(group_id, ("", now))
+            rejection = rejections.get(group_id)
             reason = rejection or why_not_promoted(driver.core, self._node.now()) or ""
             reason = reason and (driver.why_learner_stopped() or reason)[:_REASON_MAX]
             if reason != directory.why_stalled(group_id):
@@ -513,7 +512,7 @@ class Reconciler:
         except RaftError as error:
             if isinstance(error, ChangeRefusedError) and error.kind == "node_too_old":
                 retried_at = trio.current_time() + 3 * (_PAUSE_MAX + self._election_timeout)
-                self._rejections[group_id] = str(error), retried_at
+                self._local.note_rejection(group_id, str(error), until=retried_at)
             if group_id in directory.groups:
                 self._log_failure(f"group {group_id}", error)
         finally:

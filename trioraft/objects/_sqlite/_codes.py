@@ -190,8 +190,8 @@ def explain(error: BaseException, path: Path) -> StorageError | None:
         # A check lists up to 100 findings under a heading.
         first = str(error).removeprefix("*** in database main ***\n").partition("\n")[0]
         text = (
-            f"the database is corrupt ({first}): stop the node, move {path.parent} away, and start"
-            " the node again; it rebuilds the state from the snapshot and the log"
+            f"the database is corrupt ({first}): leave its files in place. Unless `trioraft status`"
+            " shows that it is being rebuilt from the other replicas, see docs/troubleshooting.md"
         )
         return StorageError("corrupt", str(path), text)
     return None
