@@ -67,6 +67,11 @@ _PAUSE_MIN: Final = 0.02
 _PAUSE_MAX: Final = 1.0
 """Bounds of the retry delay in seconds while work is pending. It doubles while nothing changes."""
 
+_ADDED_TIMEOUTS: Final = 10
+"""After how many election timeouts without a leader a new node registers again. The leader drops a
+drained node that it does not see as live yet, even one that has just registered.
+"""
+
 _REASON_MAX: Final = 1000
 """The most characters that the directory stores about a stalled change."""
 
@@ -220,7 +225,11 @@ class Reconciler:
                 await self._local.directory.register(**facts, joins=False)
                 break
             if await self._introduce(group, facts | {"joins": True}):
-                break
+                with trio.move_on_after(_ADDED_TIMEOUTS * self._election_timeout):
+                    await driver_of(group).retries.catch_up()
+                    return None
+                if group.leader is not None:
+                    break
             if not status.voters:
                 key = await directory_key(self._parts)
                 if key > group.key and not group.status().voters:
