@@ -42,6 +42,17 @@ async def test_a_group_without_a_majority_needs_a_recovery() -> None:
         assert "`trioraft status` on a member" in (why_not_ready(cluster.nodes[4].up) or "")
 
 
+async def test_no_step_needs_a_directory_that_has_no_majority() -> None:
+    async with placing(3) as cluster:
+        assert (await cluster.nodes[1].up.create_group("jobs", Jobs, replicas=1)).nodes == (1,)
+        await trio.sleep(1)
+        await cluster.crash(2)
+        await lose_disks(cluster, 1)
+        await trio.sleep(10)
+        text = problems(cluster, 3)["lost-disk"]
+        assert ("start node 2" in text, "`trioraft" in text) == (True, False)
+
+
 async def test_all_empty_nodes_are_drained_together_once_their_own_groups_are_given_up() -> None:
     async with placing(4) as cluster:
         one = cluster.nodes[1].up

@@ -84,6 +84,11 @@ def _lost_disks(parts: NodeParts, empty: Sequence[NodeId]) -> Problem:
             "stop all nodes and run `trioraft recover` with the data directories of all survivors"
             f" (docs/backup.md), because {stranded[0]}{more} no majority otherwise"
         )
+    elif needed := _needed_voters(parts, empty):
+        steps = (
+            f"start {name_nodes(needed)} and check the status again, because the group directory"
+            " has no majority. If that is impossible, see forced recovery in docs/backup.md"
+        )
     elif gone:
         deletions = (
             f"give up the last copy of {name!r} with `trioraft delete-group"
@@ -116,6 +121,14 @@ def _groups_on(
         elif 2 * len(lost.intersection(group.nodes)) >= len(group.nodes):
             stranded.append(f"group {group.name!r}")
     return stranded, gone
+
+
+def _needed_voters(parts: NodeParts, empty: Sequence[NodeId]) -> list[NodeId]:
+    """Return the directory's other voters that are down, if it has no majority without them."""
+    voters = () if parts.directory.group is None else parts.directory.group.status().voters
+    others = [each for each in sorted(voters) if each not in empty]
+    down = [each for each in others if not parts.peers.is_live(each)]
+    return down if 2 * (len(others) - len(down)) <= len(voters) else []
 
 
 def _steps(parts: NodeParts, node_ids: Sequence[NodeId]) -> str:
