@@ -17,7 +17,8 @@ level  adds
        timers that are due in the past, the marks of unavailable participants, the counters and
        ephemeral keys of maps, revoked locks, rejected jobs and logged sizes of queues, batches and
        call numbers
-6      the directory's records of stalled moves, and of nodes that host only named groups
+6      the directory's records of stalled moves, and of nodes that host only named groups; cached
+       properties of slotted attrs classes that are not stored
 =====  =============================================================================================
 
 A released level never changes, because entries must replay under the level they were logged at.
@@ -104,6 +105,8 @@ TTL_LEVEL: Final = 5
 
 # --- level 6 --------------------------------------------------------------------------------------
 
+CACHES_LEVEL: Final = 6
+"""The cached properties of a slotted attrs class are neither evaluated nor stored."""
 NAMED_ONLY_LEVEL: Final = 6
 """The group directory records the nodes that host only named groups."""
 STALLS_LEVEL: Final = 6

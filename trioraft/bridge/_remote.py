@@ -12,7 +12,7 @@ import functools
 import inspect
 import math
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from types import MappingProxyType, MethodType
 from typing import Any, ClassVar, Final, NoReturn, Self, TypeVar, cast
@@ -333,8 +333,12 @@ def _lives_in_loop(value: object) -> bool:
     if not _is_record(kind):
         return True
     # A record's asynchronous methods are for the caller's loop, unless it holds an object of ours.
-    names = [*getattr(value, "__dict__", ()), *getattr(kind, "__slots__", ())]
-    return any(isinstance(getattr(value, name, None), Replicated) for name in names)
+    # NB: `getattr` would evaluate a cached property, or warn of a deprecated field.
+    parts = [*getattr(value, "__dict__", {}).values()]
+    for name in getattr(kind, "__slots__", ()):
+        with suppress(AttributeError):
+            parts.append(object.__getattribute__(value, name))
+    return any(isinstance(part, Replicated) for part in parts)
 
 
 def _is_record(kind: type) -> bool:

@@ -58,6 +58,7 @@ Modules:
 - `_steps` and `_atomic`: `step` and `atomically`, the API of transactions.
 - `_waiting`: queries that wait for a command.
 - `_by_name`: calls from a program that does not have the class.
+- `_caches`: how groups below level 6 treat the cached properties of records.
 - `_migrations`: the replica's side of a version upgrade.
 - `_unknown`: detects snapshot attributes that the class no longer sets.
 - `_mistakes`: messages for state that is used outside a command or query.

@@ -14,7 +14,15 @@ if TYPE_CHECKING:
 class Calls:
     """What the library keeps for one replicated object, apart from the user's attributes."""
 
-    __slots__ = ("__weakref__", "_machine", "caller", "group", "replica", "state")
+    __slots__ = (
+        "__weakref__",
+        "_machine",
+        "caller",
+        "group",
+        "has_stored_caches",
+        "replica",
+        "state",
+    )
 
     def __init__(self, machine: Replicated) -> None:
         self._machine = machine
@@ -25,6 +33,8 @@ class Calls:
         """Local to this replica. It runs the method bodies."""
         self.caller: Final = ObjectCaller(self, machine)
         """Local to the calling process, and used on its event loop."""
+        self.has_stored_caches = False
+        """Whether this replica's state is from below `CACHES_LEVEL`; see `_caches`."""
 
     @property
     def checks_arguments(self) -> bool:

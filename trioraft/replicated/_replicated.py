@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from .._errors import ConfigError, VersionError, WireError, check_flag, repr_of
-from .._features import EXCHANGE_LEVEL, MIGRATIONS_LEVEL, STRICT_LEVEL, TYPED_LEVEL
+from .._features import CACHES_LEVEL, EXCHANGE_LEVEL, MIGRATIONS_LEVEL, STRICT_LEVEL, TYPED_LEVEL
 from .._machine import ApplyContext, Codec, Digest, StateMachine, is_process_local_error
 from .._types import Index
 from ..group import (
@@ -31,6 +31,7 @@ from ._batches import answer_batch
 from ._body import Body
 from ._by_name import PREPARE, prepare
 from ._bytecode import exchange_users
+from ._caches import at_level, drop_caches, records_at_level
 from ._calls import Calls
 from ._checking import PREFIX, records_fields
 from ._classes import check_class, check_stored, find_methods, is_of_library
@@ -76,7 +77,7 @@ from ._strict import (
 from ._unknown import unknown_attributes
 from ._walks import Walker
 from .exchange import Exchange, answer_query, apply_entry
-from .values import UNCHANGING, Annotations, Copier, freeze_attributes
+from .values import BELOW_LEVEL_6, UNCHANGING, Annotations, Copier, freeze_attributes
 
 _log = logging.getLogger("trioraft.node")
 
@@ -384,6 +385,8 @@ class Replicated(StateMachine):
         """:meta private:"""
         replica, (name, version, arguments) = self._trioraft.replica, command
         state, method = replica.state, self._trioraft_methods.get(name)
+        if state.level < CACHES_LEVEL and not BELOW_LEVEL_6.get():
+            return at_level(self, Replicated.apply, self, command, context)
         if (numbers := state.numbers).is_used:
             group_id, index, term, node_id, time = context
             numbers.entry = index
@@ -512,7 +515,7 @@ class Replicated(StateMachine):
     def _trioraft_detach_views(self) -> None:
         if self._trioraft.state.is_strict:  # its views share the stored values
             with contextlib.suppress(WireError):  # the view reports it
-                copies = freeze_attributes(read_attributes(self), "", SEPARATING)
+                copies = at_level(self, freeze_attributes, read_attributes(self), "", SEPARATING)
                 write_attributes(self, copies)
 
     def _trioraft_has_exchange(self) -> bool:
@@ -537,6 +540,8 @@ class Replicated(StateMachine):
 
     def _trioraft_set_level(self, level: int) -> None:
         self._trioraft.state.level = level
+        if level >= CACHES_LEVEL and self._trioraft.has_stored_caches:
+            drop_caches(self)
 
     def _trioraft_is_local(self, error: BaseException) -> bool:
         """Whether an exception from a command body may be specific to this replica."""
@@ -562,7 +567,7 @@ class Replicated(StateMachine):
         frozen = _freeze(self)
         kind, started = type(self), StartedDigests()
         digest = functools.partial(_digest, kind, frozen, exchanged, started)
-        encoded = to_records(frozen, kind, self._trioraft.state.level, started)
+        encoded = _to_records(self, frozen, started)
         return PrefixedView(head, _to_records(self, frozen), digest, encoded)
 
     def restore(self, records: Iterator[Any]) -> None:
@@ -575,7 +580,7 @@ class Replicated(StateMachine):
         replica.has_history = True
         if exchange is not None:
             exchange.load(records)
-        self.load(records)
+        at_level(self, self.load, records)
         if header.is_strict:
             begin_journal(self)
         else:  # a repair may go back to an earlier state
@@ -606,8 +611,11 @@ def _unknown_warning(machine: Replicated) -> Iterator[str]:
         )
 
 
-def _to_records(machine: Replicated, frozen: dict[str, Any]) -> Iterator[Any]:
-    return to_records(frozen, type(machine), machine._trioraft.state.level)
+def _to_records(
+    machine: Replicated, frozen: dict[str, Any], started: StartedDigests | None = None
+) -> Iterator[Any]:
+    level = machine._trioraft.state.level
+    return records_at_level(level, to_records(frozen, type(machine), level, started))
 
 
 def _digest(
@@ -634,7 +642,8 @@ def _freeze(machine: Replicated) -> dict[str, Any]:
     if machine._trioraft.state.is_strict:
         return view_of(attributes) | deleted
     kind, copier = type(machine), Copier.for_view()
-    return freeze_attributes(attributes, kind.__name__, copier, library_attributes(kind)) | deleted
+    shared = library_attributes(kind)
+    return at_level(machine, freeze_attributes, attributes, kind.__name__, copier, shared) | deleted
 
 
 # --- versions -------------------------------------------------------------------------------------

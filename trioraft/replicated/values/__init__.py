@@ -51,6 +51,7 @@ from ._conforming import (
 )
 from ._conversion import (
     ANYTHING as ANYTHING,
+    BELOW_LEVEL_6 as BELOW_LEVEL_6,
     Choice as Choice,
     Converter as Converter,
     Instance as Instance,

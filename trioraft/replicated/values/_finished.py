@@ -96,7 +96,7 @@ def pack_derived(record: Instance, value: Any) -> dict[str, Any]:
         _FinishedPacker(DEPTH_MAX)._add_detail(packed, record, name, item, 0)
     for name in root_fields(record):
         packer, place = _FinishedPacker(DEPTH_MAX), place_of(record.fields[name].converter)
-        field = packer._pack(getattr(value, name, None), place, 0)
+        field = packer._pack(record.read_field(value, name, None), place, 0)
         if packer.has_derived_root:
             packed[name] = field
     return packed

@@ -8,13 +8,15 @@ stored, and a restored replica would then differ from the others.
 from __future__ import annotations
 
 import inspect
-from functools import lru_cache
+from collections.abc import Callable
+from functools import cache, lru_cache
+from types import MemberDescriptorType
 from typing import Any, Final
 
 from ._conversion import ANYTHING, Instance, Model, Root, Struct
 from ._conversion._converter import Walk
 from ._conversion._pydantic import UNSET
-from ._conversion._records import MISSING, Attrs, is_same
+from ._conversion._records import BELOW_LEVEL_6, MISSING, Attrs, is_same, struct_defaults
 
 EXTRA: Final = "$extra"
 _MODEL_DETAILS: Final = frozenset({UNSET, EXTRA})
@@ -27,7 +29,7 @@ def read_fields(record: Instance, value: Any) -> dict[str, Any]:
     return {
         name: item
         for name in record.fields
-        if (item := getattr(value, name, MISSING)) is not MISSING
+        if (item := record.read_field(value, name, MISSING)) is not MISSING
     }
 
 
@@ -68,6 +70,8 @@ def rebuild(record: Instance, fields: dict[str, Any], details: dict[str, Any]) -
         return _rebuild_struct(kind, fields, details)
     if isinstance(record, Model):
         return _rebuild_model(record, fields, details)
+    if details and record.cached_slots and not BELOW_LEVEL_6.get():  # from an earlier release
+        details = {name: item for name, item in details.items() if name not in record.cached_slots}
     if issubclass(kind, tuple):
         value, attributes = tuple.__new__(kind, [fields[name] for name in record.fields]), details
     else:
@@ -135,12 +139,13 @@ def managed_fields(record: Instance) -> tuple[str, ...]:
 
 
 def _rebuild_struct(kind: Any, fields: dict[str, Any], details: dict[str, Any]) -> Any:
-    """A struct is a C type that only its constructor can make. That always calls `__post_init__`,
-    so construct a subclass in which it does nothing, and then change the class.
-    """
     if hasattr(kind, "__post_init__"):
-        value = _inert_subclass(kind)(**fields)
-        vars(object)["__class__"].__set__(value, kind)
+        slots = _struct_slots(kind)
+        if len(fields) != len(slots):
+            fields = _with_defaults(kind, fields)
+        value = _allocator()(kind, 0)
+        for name, assign in slots.items():
+            assign(value, fields[name])
     else:
         value = kind(**fields)
     if details and kind.__dictoffset__:
@@ -148,19 +153,39 @@ def _rebuild_struct(kind: Any, fields: dict[str, Any], details: dict[str, Any]) 
     return value
 
 
-class _Inert:
-    __slots__ = ()
+@cache
+def _allocator() -> Callable[[type, int], Any]:
+    """Return the function of CPython's stable ABI that makes an instance with empty slots.
 
-    def __init_subclass__(cls) -> None:
-        """Keep the subclass out of any registry that the user's class maintains."""
+    `object.__new__` rejects a struct, and its constructor always calls `__post_init__`. A subclass
+    that overrides it would appear in the `__subclasses__()` of the user's class.
+    """
+    import ctypes  # late, because some builds of Python lack it
 
-    def __post_init__(self) -> None:
-        """Replace the user's."""
+    prototype = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.py_object, ctypes.c_ssize_t)
+    return prototype(("PyType_GenericAlloc", ctypes.pythonapi))
 
 
 @lru_cache(maxsize=1024)
-def _inert_subclass(kind: Any) -> Any:
-    return type(kind)(f"_Inert{kind.__name__}", (_Inert, kind), {})
+def _struct_slots(kind: Any) -> dict[str, Callable[[Any, Any], None]]:
+    """Return the setters of a struct's fields. They work even if it is frozen."""
+    return {
+        name: member.__set__
+        for base in reversed(kind.__mro__)
+        for name, member in vars(base).items()
+        if type(member) is MemberDescriptorType and name in kind.__struct_fields__
+    }
+
+
+def _with_defaults(kind: Any, fields: dict[str, Any]) -> dict[str, Any]:
+    """Replace the deleted fields of a struct as its constructor would."""
+    fields = fields.copy()
+    for name, default, factory in struct_defaults(kind):
+        if name not in fields:
+            if default is MISSING:
+                raise TypeError(f"Missing required argument '{name}'")
+            fields[name] = default if factory is None else factory()
+    return fields
 
 
 def _rebuild_model(record: Model, fields: dict[str, Any], details: dict[str, Any]) -> Any:

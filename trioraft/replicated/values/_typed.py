@@ -45,6 +45,7 @@ from ._conversion import (
     without_numpy,
 )
 from ._conversion._converter import Walk, show
+from ._conversion._records import BELOW_LEVEL_6
 from ._instances import construct, note_missing, read_details, read_fields, rebuild
 from ._limits import STORED_DEPTH_MAX
 from ._values import LIST, SORTED, TUPLE, SortedDict, StateDict, is_scalar, pack, unpack
@@ -240,7 +241,9 @@ class Packer:
 
     def _is_default(self, packed: Any, field: Field) -> bool:
         kind: Any = type(self)
-        default, text = packed_default(field, kind, self._is_argument, self._is_digest)
+        default, text = packed_default(
+            field, kind, self._is_argument, self._is_digest, BELOW_LEVEL_6.get()
+        )
         # NB: the text tells 1 from True and 1.0. A NaN is never a default.
         return bool(packed == default) and repr(packed) == text
 
@@ -290,13 +293,18 @@ def detail_converter(record: Instance, name: str) -> Converter:
 
 
 @lru_cache(maxsize=4096)
-def packed_default(field: Field, kind: Any, is_argument: bool, is_digest: bool) -> tuple[Any, str]:
+def packed_default(
+    field: Field, kind: Any, is_argument: bool, is_digest: bool, stores_caches: bool = False
+) -> tuple[Any, str]:
     """Return the default of a field as a class of `Packer` packs it, and the `repr` of that."""
     packer = kind(STORED_DEPTH_MAX, is_argument=is_argument, is_digest=is_digest, level=0)
+    token = BELOW_LEVEL_6.set(stores_caches)
     try:
         packed = packer.pack_at(field.default and field.default(), place_of(field.converter), "")
     except WireError:  # such as a sentinel, which no stored value can be
         return None, ""
+    finally:
+        BELOW_LEVEL_6.reset(token)
     return packed, repr(packed)
 
 

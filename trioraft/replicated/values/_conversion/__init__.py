@@ -42,6 +42,7 @@ from ._libraries import library_converter as library_converter, numpy_converter 
 from ._numpy import NUMPY as NUMPY, python_scalar as python_scalar, without_numpy as without_numpy
 from ._pydantic import Model as Model, Root as Root
 from ._records import (
+    BELOW_LEVEL_6 as BELOW_LEVEL_6,
     Field as Field,
     Instance as Instance,
     Record as Record,

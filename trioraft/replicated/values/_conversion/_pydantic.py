@@ -85,8 +85,21 @@ def marked_type(kind: type) -> Any:
     return getattr(sys.modules[module], name)
 
 
+def _read_stored(value: Any, name: str, default: Any) -> Any:
+    """Read a field of a model past the descriptor that warns if it is deprecated."""
+    stored = value.__dict__
+    return stored[name] if name in stored else getattr(value, name, default)
+
+
 class Model(Instance):
     """A model. Fields are stored by name, and its aliases and serializers do not apply."""
+
+    def __init__(self, name: str, kind: Any, hints: Hints) -> None:
+        super().__init__(name, kind, hints)
+        # The fields of an incomplete model may turn out to be deprecated.
+        fields = kind.model_fields.values()
+        if not kind.__pydantic_complete__ or any(each.deprecated is not None for each in fields):
+            self.read_field = _read_stored
 
     def read_fields(self) -> Iterator[tuple[str, Field]]:
         if not self.kind.__pydantic_complete__:

@@ -15,6 +15,7 @@ import typing
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import cached_property, partial
 from types import MemberDescriptorType
 from typing import Any, Final, NamedTuple, Protocol, cast
@@ -36,6 +37,11 @@ drop it, because the writer's class restores it. The values show if someone has 
 """
 
 MISSING: Final[Any] = dataclasses.MISSING
+
+BELOW_LEVEL_6: Final = ContextVar("trioraft.below_level_6", default=False)
+"""Whether values are being handled for a group below that feature level; see `replicated._caches`.
+`Instance.cached_slots` then count as derived attributes, and some errors keep their older form.
+"""
 
 
 class Field(NamedTuple):
@@ -203,8 +209,10 @@ class Instance(Record):
     def __init__(self, name: str, kind: Any, hints: Hints) -> None:
         super().__init__(name, kind, hints)
         self.tag: str = kind.__name__
-        self._defaults: dict[type[Walk], dict[str, Any]] = {}
+        self._defaults: dict[tuple[type[Walk], bool], dict[str, Any]] = {}
         """The plain forms of the constant defaults, as each kind of walk writes them."""
+        self.read_field: Callable[[Any, str, Any], Any] = getattr
+        """Reads a field like `getattr` with a default, but gives no deprecation warning."""
 
     @cached_property
     def has_validators(self) -> bool:
@@ -234,7 +242,7 @@ class Instance(Record):
         """Return the plain form of a record, without marks or verification."""
         values = {}
         for name, field in self.fields.items():
-            if (item := getattr(value, name, MISSING)) is not MISSING:
+            if (item := self.read_field(value, name, MISSING)) is not MISSING:
                 values[name] = item
             elif not field.is_optional:
                 raise MisfitError("the attribute is not set", self.step(name))
@@ -244,8 +252,9 @@ class Instance(Record):
 
     def mark_defaults(self, plain: dict[str, Any], depth: int, walk: Walk) -> None:
         """Repeat the fields that have their defaults under the key `DEFAULTS`."""
-        if (known := self._defaults.get(type(walk))) is None:
-            known = self._defaults[type(walk)] = self._encode_defaults(type(walk))
+        key = type(walk), BELOW_LEVEL_6.get()
+        if (known := self._defaults.get(key)) is None:
+            known = self._defaults[key] = self._encode_defaults(type(walk))
         defaults = {
             name: plain[name]
             for name, default in known.items()
@@ -313,7 +322,21 @@ class Instance(Record):
             if not name.startswith(("__", "_attrs_"))
         ]
 
+    @cached_property
+    def cached_slots(self) -> frozenset[str]:
+        """The slots by which attrs has replaced cached properties. Reading one evaluates it."""
+        names = set[str]()
+        for base in self.kind.__mro__:
+            # Only the `__getattr__` that attrs generates knows them.
+            if inspect.isfunction(hook := vars(base).get("__getattr__")):
+                found = inspect.signature(hook).parameters.get("cached_properties")
+                if found is not None and type(found.default) is dict:
+                    names.update(found.default)
+        return frozenset(names)
+
     def _is_cache(self, name: str) -> bool:
+        if name in self.cached_slots:
+            return not BELOW_LEVEL_6.get()
         return name in ("__orig_class__", "_attrs_cached_hash") or isinstance(
             getattr(self.kind, name, None), cached_property
         )
@@ -375,17 +398,21 @@ class Struct(Instance):
         return hasattr(self.kind, "__post_init__")
 
     def read_fields(self) -> Iterator[tuple[str, Field]]:
-        import msgspec  # late, to keep `import trioraft` cheap
+        for name, default, factory in struct_defaults(self.kind):
+            yield name, make_field(self.hints.converter(name), default, factory)
 
-        # NB: `msgspec.structs.fields` fails as a whole if one annotation cannot be resolved.
-        names = self.kind.__struct_fields__
-        defaults = dict(zip(names[::-1], self.kind.__struct_defaults__[::-1], strict=False))
-        for name in names:
-            default = defaults.get(name, MISSING)
-            is_factory = full_name(type(default)) == "msgspec._core.Factory"
-            factory = default.factory if is_factory else None
-            constant = MISSING if default is msgspec.NODEFAULT else default
-            yield name, make_field(self.hints.converter(name), constant, factory)
+
+def struct_defaults(kind: Any) -> Iterator[tuple[str, Any, Any]]:
+    """Yield each field's name, its default or `MISSING`, and its default factory or None."""
+    import msgspec  # late, to keep `import trioraft` cheap
+
+    # NB: `msgspec.structs.fields` fails as a whole if one annotation cannot be resolved.
+    names = kind.__struct_fields__
+    defaults = dict(zip(names[::-1], kind.__struct_defaults__[::-1], strict=False))
+    for name in names:
+        default = defaults.get(name, MISSING)
+        factory = default.factory if full_name(type(default)) == "msgspec._core.Factory" else None
+        yield name, MISSING if default is msgspec.NODEFAULT else default, factory
 
 
 class _Declared(Instance):
