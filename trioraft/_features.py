@@ -18,7 +18,8 @@ level  adds
        ephemeral keys of maps, revoked locks, rejected jobs and logged sizes of queues, batches and
        call numbers
 6      the directory's records of stalled moves, and of nodes that host only named groups; cached
-       properties of slotted attrs classes that are not stored
+       properties of slotted attrs classes that are not stored; placeholders without a text, and
+       the field in the error about a shared value
 =====  =============================================================================================
 
 A released level never changes, because entries must replay under the level they were logged at.

@@ -16,7 +16,7 @@ import threading
 from collections.abc import ItemsView, Iterator, KeysView, ValuesView
 from typing import Any, ClassVar, Final, NoReturn, Self
 
-from .values import IMMUTABLE, STORED_DEPTH_MAX, Copier, SortedDict, StateDict
+from .values import BELOW_LEVEL_6, IMMUTABLE, STORED_DEPTH_MAX, Copier, SortedDict, StateDict
 
 _ABSENT: Final = object()
 
@@ -30,12 +30,17 @@ def _reject_use(masked: object, *_: Any) -> NoReturn:
     raise TypeError(f"cannot use a {type(masked).__name__}")
 
 
+def _reject_repr(masked: object) -> str:
+    """Serializers pass on a value that they do not know, and its text could end up in the state."""
+    return object.__repr__(masked) if BELOW_LEVEL_6.get() else _reject_use(masked)
+
+
 # Python and libraries report the name of a class that they reject, so the name is the advice.
 # Python cuts it off after 50 characters.
 _MASKED: Final = type(
     "masked value: pass dict(self.x), not self.x",
     (),
-    {"__slots__": (), "__bool__": _reject_use, "__eq__": _reject_use},
+    {"__slots__": (), "__bool__": _reject_use, "__eq__": _reject_use, "__repr__": _reject_repr},
 )()
 
 

@@ -22,6 +22,7 @@ from uuid import UUID
 from ..._errors import WireError, full_name
 from ._conversion import (
     ANYTHING,
+    BELOW_LEVEL_6,
     Anything,
     Converter,
     Custom,
@@ -42,7 +43,7 @@ IMMUTABLE: Final = UNCHANGING | {Decimal, UUID, date, datetime, time, timedelta}
 class Copier:
     """Copies what is mutable in values, and returns a value without such parts as it is."""
 
-    __slots__ = ("_copies", "_hidden", "_is_exact", "_seen")
+    __slots__ = ("_copies", "_field", "_hidden", "_is_exact", "_seen")
 
     def __init__(self, *, is_exact: bool, rejects_aliases: bool) -> None:
         """
@@ -55,6 +56,8 @@ class Copier:
         self._seen: set[int] | None = set() if rejects_aliases else None
         self._copies: dict[int, Any] | None = None
         """The copies by the `id` of their originals, if aliases are to be kept."""
+        self._field: tuple[Instance, str] | None = None
+        """The innermost field that is being copied, for the error about an alias."""
         self._hidden: Copier | None = self
         """The copier for hidden values, or None if the copy shares them with the original."""
 
@@ -87,9 +90,17 @@ class Copier:
         if self._seen is not None:
             if id(value) in self._seen:
                 kind = "dict" if isinstance(value, dict) else type(value).__name__
+                advice = "keep it in one place, and its key in the other"
+                if self._field is not None and not BELOW_LEVEL_6.get():
+                    record, name = self._field
+                    where += f", field {name!r} of {record.tag}"
+                    advice = (
+                        "give the field a copy, which `dataclasses.replace` and `model_copy` do"
+                        f" not make (`copy.deepcopy` does); or {advice}"
+                    )
                 raise WireError(
                     f"{where}: a {kind} that is in the state twice would be two after a restart:"
-                    " keep it in one place, and its key in the other"
+                    f" {advice}"
                 )
             self._seen.add(id(value))
 
@@ -176,7 +187,7 @@ class Copier:
 
     def _record(self, value: Any, record: Instance, where: str, depth: int) -> Any:
         fields, details = read_fields(record, value), read_details(record, value)
-        is_same = self._copy_values(fields, where, depth)
+        is_same = self._copy_values(record, fields, where, depth)
         if details:
             unset = {UNSET: details.pop(UNSET)} if UNSET in details else {}  # a temporary list
             for name, item in details.items():
@@ -200,12 +211,17 @@ class Copier:
                 return self
         return self._hidden
 
-    def _copy_values(self, fields: dict[str, Any], where: str, depth: int) -> bool:
+    def _copy_values(
+        self, record: Instance, fields: dict[str, Any], where: str, depth: int
+    ) -> bool:
         """Replace the values by their copies, and return whether none has changed."""
-        is_same = True
+        is_same, outer = True, self._field
         for name, item in fields.items():
-            if type(item) not in IMMUTABLE and (twin := self.copy(item, where, depth)) is not item:
-                fields[name], is_same = twin, False
+            if type(item) not in IMMUTABLE:
+                self._field = record, name
+                if (twin := self.copy(item, where, depth)) is not item:
+                    fields[name], is_same = twin, False
+        self._field = outer
         return is_same
 
 
