@@ -27,10 +27,11 @@ from trioraft import (
     query,
 )
 from trioraft.objects import Map, ReplicatedDatabase, SortedDict
-from trioraft.replicated import Call, CallCodec, _journaled, calls_of, is_refusal
+from trioraft.replicated import Call, CallCodec, calls_of, is_refusal
 from trioraft.replicated._journal import UndoError
 from trioraft.replicated._strict import STRICT_CALL
 from trioraft.replicated.exchange._deferred import failure_in
+from trioraft.replicated.values import Instance
 from trioraft.testing import LocalObject
 
 
@@ -318,9 +319,9 @@ def test_only_the_values_that_are_used_are_copied(name, monkeypatch):
 
     local, copied = LocalObject(Strict()), []
     run(local, fill)
-    record = _journaled.Copier._record
+    read = Instance.other_attributes  # each kind of copy calls it
     monkeypatch.setattr(
-        _journaled.Copier, "_record", lambda *each: copied.append(each[1]) or record(*each)
+        Instance, "other_attributes", lambda *each: copied.append(each[1]) or read(*each)
     )
     run(local, lambda self: getattr(self, name)["7"].notes.append("x"))
     assert trial(local.object, lambda self: getattr(self, name).pop("8").notes.clear()) is None

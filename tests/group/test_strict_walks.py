@@ -10,6 +10,7 @@ import trioraft
 from tests.support.atomic.kit import two_nodes
 from tests.support.group.walks import applier_of, spying
 from trioraft.replicated import _journal
+from trioraft.replicated.values import _copying
 
 
 class Builder(trioraft.Replicated, strict=True):
@@ -31,20 +32,20 @@ async def test_a_large_new_value_is_settled_off_the_loop_and_counts_once(is_nest
         (builder,) = world.objects
         assert await builder.build(1, is_nested) == (1, 1)
         assert applier_of(world).walk is None
-        with spying((_journal, "check_storable")) as seen:
+        with spying((_copying, "_copy_all")) as seen:
             assert await builder.build(6000, is_nested) == (2, 6001)
-        assert seen == {"check_storable": False}
+        assert seen == {"_copy_all": False}
         assert applier_of(world).walk is not None
 
 
 async def test_a_slow_command_does_not_touch_the_other_attributes(monkeypatch):
-    check, checked = _journal.check_storable, set()
+    find, checked = _journal.attribute_copier, set()
     async with two_nodes(Builder) as world:
         (builder,) = world.objects
         await builder.build(1, False)
         monkeypatch.setattr(_journal, "_WEIGH_SECONDS", -1)
         monkeypatch.setattr(
-            _journal, "check_storable", lambda *args: (checked.add(args[1]), check(*args))
+            _journal, "attribute_copier", lambda *args: checked.add(args[1]) or find(*args)
         )
         await builder.build(1, True)
         assert checked == {"runs", "tables"}

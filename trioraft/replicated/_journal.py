@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 from .._errors import WireError
 from ..group import Postponed, is_large
 from ..wire import encode_value
-from ._journaled import SEPARATING, Changes, has_constant_keys
+from ._journaled import Changes, has_constant_keys
 from ._state import pack_attributes, read_attributes, write_attributes
 from .values import (
     IMMUTABLE,
@@ -36,6 +36,7 @@ from .values import (
     is_known_to_fit,
     pack,
 )
+from .values._copying import UNDECIDED, attribute_copier, separate
 
 if TYPE_CHECKING:
     from ._body import Body
@@ -150,7 +151,7 @@ class Journal:
                     self.use(each, value[each])
         if stored.get(name) is not value or not self.is_recording:
             return value
-        where = self._where(name)
+        where = attribute_copier(type(self._machine), name).where
         if type(value) is dict:
             if id(value) not in self._fronts and has_constant_keys(value):
                 self._fronts[id(value)] = StateDict(value)
@@ -161,13 +162,10 @@ class Journal:
             self._open.append(changes)
             changes.open()
         else:
-            value = SEPARATING.copy(value, where)
+            value = separate(value, where)
         self._put(name, value)
         del stored[name]
         return value
-
-    def _where(self, name: str) -> str:
-        return f"attribute {name!r} of {self._owner}"
 
     def _put(self, name: str, value: Any) -> None:
         """Set an attribute without the class's `__setattr__` or properties."""
@@ -204,22 +202,24 @@ class Journal:
         unused = self._stored
         self._stop()
         copier, kind = Copier(is_exact=True, rejects_aliases=True), type(self._machine)
-        settled = {}
+        unchecked = {}
         for name, value in read_attributes(self._machine).items():
             if unused.get(name) is value or value is None:
                 continue
-            changes, where = self._changes.get(id(value)), self._where(name)
+            changes, attribute = self._changes.get(id(value)), attribute_copier(kind, name)
             if changes is not None and changes.backup is None:
-                copier.visit(value, where)
-                touched = changes.settle(copier, where)
+                copier.visit(value, attribute.where)
+                if items := changes.settle(attribute, copier):
+                    unchecked[name] = items
                 self._put(name, changes.items)
                 if name != changes.name and _annotations_differ(kind, name, changes.name):
-                    touched = changes.items
+                    unchecked[name] = changes.items
             else:
-                self._put(name, touched := copier.copy(value, where))
-            settled[name] = touched
-        for name, touched in settled.items():
-            check_storable(kind, name, touched)
+                if (twin := attribute.copy(value, copier)) is UNDECIDED:
+                    twin = unchecked[name] = copier.copy(value, attribute.where)
+                self._put(name, twin)
+        for name, value in unchecked.items():
+            check_storable(kind, name, value)
 
     def end(self, *, is_kept: bool) -> None:
         """Keep or undo all changes to attributes since `begin`. Without any, do nothing."""

@@ -16,14 +16,11 @@ import threading
 from collections.abc import ItemsView, Iterator, KeysView, ValuesView
 from typing import Any, ClassVar, Final, NoReturn, Self
 
-from .values import BELOW_LEVEL_6, IMMUTABLE, STORED_DEPTH_MAX, Copier, SortedDict, StateDict
+from .values import IMMUTABLE, STORED_DEPTH_MAX, Copier, SortedDict, StateDict
+from .values._copying import SEPARATING as SEPARATING, AttributeCopier, separate  # noqa: PLC0414
+from .values import BELOW_LEVEL_6
 
 _ABSENT: Final = object()
-
-SEPARATING: Final = Copier(is_exact=False, rejects_aliases=False)
-"""Copies values for a command. It splits aliases as a snapshot does, so that a restored replica
-behaves like one that has replayed the log.
-"""
 
 
 def _reject_use(masked: object, *_: Any) -> NoReturn:
@@ -55,7 +52,7 @@ def _mask_all(front: StateDict) -> None:
 
 def has_constant_keys(keys: Any) -> bool:
     """Whether no key can be changed in place."""
-    return all(type(key) in IMMUTABLE or SEPARATING.copy(key, "a key") is key for key in keys)
+    return all(type(key) in IMMUTABLE or separate(key, "a key") is key for key in keys)
 
 
 class Changes:
@@ -104,11 +101,14 @@ class Changes:
         self.container.__class__ = self.kind
         self.container._changes = None
 
-    def settle(self, copier: Copier, where: str) -> dict[Any, Any]:
-        """Replace the values that the command had by copies, and return those items. Call it after
-        `close`.
+    def settle(self, attribute: AttributeCopier, copier: Copier) -> dict[Any, Any]:
+        """Replace the values that the command had by copies, and return the items that still need
+        a check. Call it after `close`.
         """
         container, items, self.fresh = self.items, self.fresh, {}
+        if attribute.copy_items(container, items, copier):
+            return {}
+        where = attribute.where
         for key in items:
             items[key] = value = container[key]
             if type(value) not in IMMUTABLE:
@@ -186,7 +186,7 @@ class _Journaled:
             return value
         if changes.thread != threading.get_ident():  # not the command
             return value
-        twin = SEPARATING.copy(value, changes.where)
+        twin = separate(value, changes.where)
         if twin is not value:
             changes.old.setdefault(key, value)
             changes.fresh[key] = None
@@ -292,7 +292,7 @@ class JournaledDict(_Journaled, StateDict):
 
     def _before_adding(self, key: Any) -> None:
         changes = self._changes
-        if changes.backup is None and not has_constant_keys((key,)):
+        if changes.backup is None and type(key) not in IMMUTABLE and not has_constant_keys((key,)):
             changes.backup = self._items.copy()
         if self._history is not None:
             self._history.append(key)

@@ -85,6 +85,14 @@ class Copier:
         copier._copies = copier._hidden._copies = {}
         return copier
 
+    def try_visit(self, ids: set[int]) -> bool:
+        """Like `visit`, for values by `id`. If one is an alias, note none and return False."""
+        if self._seen is not None:
+            if not self._seen.isdisjoint(ids):
+                return False
+            self._seen |= ids
+        return True
+
     def visit(self, value: Any, where: str) -> None:
         """Note a mutable value, and raise `WireError` if that makes it a rejected alias."""
         if self._seen is not None:
@@ -124,7 +132,7 @@ class Copier:
             return value.copy()
         if kind is SortedDict and self._hidden is not self:
             return value.copy() if self._hidden is None else self._hidden.copy(value, where, depth)
-        converter, is_mutable = _nature(kind)
+        converter, is_mutable = nature_of(kind)
         if is_mutable:
             self.visit(value, where)
         if self._copies is None or kind is tuple:
@@ -195,7 +203,7 @@ class Copier:
                 is_same &= details[name] is item
             details |= unset
         return (
-            value if is_same and not _nature(record.kind)[1] else rebuild(record, fields, details)
+            value if is_same and not nature_of(record.kind)[1] else rebuild(record, fields, details)
         )
 
     def _for_detail(self, record: Instance, name: str, item: Any) -> Copier:
@@ -248,7 +256,7 @@ _MUTABLE_CONTAINERS: Final = (dict, StateDict, SortedDict, OrderedDict, Counter,
 
 
 @lru_cache(maxsize=1024)
-def _nature(kind: type) -> tuple[Converter | None, bool]:
+def nature_of(kind: type) -> tuple[Converter | None, bool]:
     """Return the converter for a class, or None for a container, and whether its instances are
     known to be mutable.
     """
