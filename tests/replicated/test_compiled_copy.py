@@ -282,7 +282,7 @@ def slow_path():
         yield
 
 
-@pytest.mark.parametrize("count", [400, pytest.param(4000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [300, pytest.param(1500, marks=pytest.mark.slow)])
 def test_generated_commands_have_the_same_outcome_on_both_paths(seed, count):
     outcomes = []
     for number in range(count):

@@ -9,10 +9,10 @@ from .._features import LETTERS_LEVEL
 from .._machine import ApplyContext
 from .._types import GroupId
 from ._checking import check_exchange
-from ._journaled import SEPARATING
 from ._methods import Command, Query
 from ._waiting import check_topic
 from .exchange import Exchange, MessageFailure, defer
+from .values import SEPARATING
 
 if TYPE_CHECKING:
     from ._replica import ObjectReplica

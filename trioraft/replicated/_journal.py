@@ -29,14 +29,16 @@ from ._state import pack_attributes, read_attributes, write_attributes
 from .values import (
     IMMUTABLE,
     STORED_DEPTH_MAX,
+    UNDECIDED,
     Copier,
     SortedDict,
     StateDict,
     attribute_converter,
+    attribute_copier,
     is_known_to_fit,
     pack,
+    separate,
 )
-from .values._copying import UNDECIDED, attribute_copier, separate
 
 if TYPE_CHECKING:
     from ._body import Body
@@ -153,9 +155,9 @@ class Journal:
             return value
         where = attribute_copier(type(self._machine), name).where
         if type(value) is dict:
-            if id(value) not in self._fronts and has_constant_keys(value):
-                self._fronts[id(value)] = StateDict(value)
-            value = self._fronts.get(id(value), value)
+            if (front := self._fronts.get(id(value))) is None and has_constant_keys(value):
+                front = self._fronts[id(value)] = StateDict(value)
+            value = value if front is None else front
         if type(value) is StateDict or type(value) is SortedDict:
             changes = self._changes.get(id(value)) or Changes(value)
             self._changes[id(value)], changes.name, changes.where = changes, name, where
@@ -237,14 +239,19 @@ class Journal:
             raise UndoError(f"a command of {self._owner} cannot be undone: {error!r}") from error
         self._changes.clear()
         self.drop_unused()
-        effects, self.on_keep = self.on_keep, []
-        for effect in effects if is_kept else ():
-            effect()
+        if self.on_keep:
+            effects, self.on_keep = self.on_keep, []
+            for effect in effects if is_kept else ():
+                effect()
 
     def drop_unused(self) -> None:
         """Let go of the dicts that are no longer attributes."""
-        if self._fronts:
-            for key in self._fronts.keys() - map(id, read_attributes(self._machine).values()):
+        if not self._fronts:
+            return
+        # NB: this runs after each command, and `__dict__` alone usually accounts for all of them.
+        attributes = object.__getattribute__(self._machine, "__dict__")
+        if others := self._fronts.keys() - map(id, attributes.values()):
+            for key in others.difference(map(id, read_attributes(self._machine).values())):
                 del self._fronts[key]
 
 

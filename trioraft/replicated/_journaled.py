@@ -16,9 +16,16 @@ import threading
 from collections.abc import ItemsView, Iterator, KeysView, ValuesView
 from typing import Any, ClassVar, Final, NoReturn, Self
 
-from .values import IMMUTABLE, STORED_DEPTH_MAX, Copier, SortedDict, StateDict
-from .values._copying import SEPARATING as SEPARATING, AttributeCopier, separate  # noqa: PLC0414
-from .values import BELOW_LEVEL_6
+from .values import (
+    BELOW_LEVEL_6,
+    IMMUTABLE,
+    STORED_DEPTH_MAX,
+    AttributeCopier,
+    Copier,
+    SortedDict,
+    StateDict,
+    separate,
+)
 
 _ABSENT: Final = object()
 
@@ -199,7 +206,8 @@ class _Journaled:
             old = self._plain.__getitem__(self._items, key)
         except KeyError:
             old = _ABSENT
-        hash(key)  # a `SortedDict` has not checked that
+        if self._plain is SortedDict:
+            hash(key)  # only a dict has checked that
         if old is _ABSENT:
             self._before_adding(key)
             changes.resizes += 1

@@ -38,7 +38,6 @@ from ._classes import check_class, check_stored, find_methods, is_of_library
 from ._context import CommandContext
 from ._fields import FieldTable
 from ._journal import view_of
-from ._journaled import SEPARATING
 from ._methods import (
     QUERY_STEP,
     TRIAL,
@@ -77,7 +76,7 @@ from ._strict import (
 from ._unknown import unknown_attributes
 from ._walks import Walker
 from .exchange import Exchange, answer_query, apply_entry
-from .values import BELOW_LEVEL_6, UNCHANGING, Annotations, Copier, freeze_attributes
+from .values import BELOW_LEVEL_6, SEPARATING, UNCHANGING, Annotations, Copier, freeze_attributes
 
 _log = logging.getLogger("trioraft.node")
 

@@ -14,6 +14,7 @@ Modules:
 - `_shared`: the stored form of the values of typed collections.
 - `_conversion`: reads annotations, and converts between values and their plain form.
 - `_freezing`: point-in-time copies of the state.
+- `_copying`: the fast path for the copies of a strict command.
 - `_columns`: fast paths for the items of a large attribute.
 - `_limits`: nesting limits, by feature level.
 """
@@ -60,6 +61,13 @@ from ._conversion import (
     converter_for as converter_for,
     register_type as register_type,
     without_numpy as without_numpy,
+)
+from ._copying import (
+    SEPARATING as SEPARATING,
+    UNDECIDED as UNDECIDED,
+    AttributeCopier as AttributeCopier,
+    attribute_copier as attribute_copier,
+    separate as separate,
 )
 from ._field_aliases import has_field_aliases as has_field_aliases
 from ._finished import (

@@ -282,7 +282,7 @@ def _leaf(kind: type, place: Place) -> _Step | None:
 
 
 def _visit(value: Any, seen: set[int]) -> None:
-    """Give up at the first alias, before it can multiply the work."""
+    """Give up at the first alias, before it can multiply the work. Hot steps inline it."""
     if (identity := id(value)) in seen:
         raise _UnusualError
     seen.add(identity)
@@ -331,7 +331,9 @@ def _collection(kind: type, steps: _Steps) -> _Step:
     of_items, is_set = steps.at(place.item(0)), kind in (set, frozenset)
 
     def copy_list(value: list[Any], seen: set[int], depth: int) -> Any:
-        _visit(value, seen)
+        if (identity := id(value)) in seen:
+            raise _UnusualError
+        seen.add(identity)
         if not value:
             return []
         twins = _copy_all(value, of_items, seen, depth - 1)
@@ -425,9 +427,9 @@ def _record(record: Instance, steps: _Steps) -> _Step:
     read: Any = getitem if is_model else getattr  # `getattr` warns of a model's deprecated field
 
     def copy_mutable_dataclass(value: Any, seen: set[int], depth: int) -> Any:
-        if depth < _DEPTH_MIN or record.other_attributes(value):
+        if (identity := id(value)) in seen or depth < _DEPTH_MIN or record.other_attributes(value):
             raise _UnusualError
-        _visit(value, seen)
+        seen.add(identity)
         twin = object.__new__(kind)
         for name, of_field in parts:
             step = of_field[type(item := getattr(value, name))]
