@@ -14,7 +14,7 @@ from tests.support.manager.cluster import running_cluster
 from tests.support.replicated.batches import Board, gather, running
 from trioraft import GroupConfig, NotAllowedError, OutcomeUnknownError, RaftError, Rights, step
 from trioraft.client import _connection
-from trioraft.manager.service import NodeService
+from trioraft.manager.service._admitter import Admitter
 from trioraft.objects import Map
 from trioraft.replicated import Call, _batches, calls_of
 from trioraft.sessions import Session, decode_batch
@@ -38,17 +38,17 @@ class Leased(Board):
 @pytest.fixture
 def batches(monkeypatch):
     """The sizes of the batches of commands and queries that have reached a replica."""
-    sizes, admit, questions_in = [], NodeService._admit_batch, _batches.questions_in
+    sizes, admit, questions_in = [], Admitter.batch, _batches.questions_in
 
-    def count_commands(service, group, command, walk):
+    def count_commands(admitter, group, command):
         sizes.append(len(decode_batch(command)))
-        return admit(service, group, command, walk)
+        return admit(admitter, group, command)
 
     def count_queries(arguments):
         sizes.append(len(arguments["calls"]))
         return questions_in(arguments)
 
-    monkeypatch.setattr(NodeService, "_admit_batch", count_commands)
+    monkeypatch.setattr(Admitter, "batch", count_commands)
     monkeypatch.setattr(_batches, "questions_in", count_queries)
     monkeypatch.setattr(_batches, "_QUERY_SECONDS", 60)
     return sizes

@@ -25,7 +25,7 @@ from tests.support.plugins.clocks import Gate
 from trioraft import step
 from trioraft.group import _walks, in_thread, is_large, is_long
 from trioraft.manager.courier import _checking as _courier
-from trioraft.manager.service import _converter
+from trioraft.manager.service import _admitter
 from trioraft.objects import Map
 from trioraft.replicated import (
     _atomic,
@@ -146,9 +146,9 @@ async def test_large_typed_arguments_are_converted_off_the_loop():
 async def test_a_node_converts_large_arguments_for_a_strict_group_off_the_loop():
     async with two_nodes(StrictStock) as world:
         loose = world.client.open(1, type("StrictStock", (Stock,), {}))
-        with spying((_converter, "is_exact"), (_converter, "convert_command")) as seen:
+        with spying((_admitter, "admit"), (_body, "conform")) as seen:
             assert await loose.receive([{"count": number} for number in range(9000)]) == 9000
-        assert seen == {"is_exact": False, "convert_command": False}
+        assert seen == {"admit": False, "conform": False}
 
 
 async def test_a_large_message_and_large_steps_are_checked_off_the_loop():
@@ -309,7 +309,7 @@ async def test_a_node_rejects_a_large_invalid_command_and_serves_the_next(monkey
 
     async with two_nodes(Stock) as world:
         with monkeypatch.context() as patch:
-            patch.setattr(_checking, "_check_command", reject)
+            patch.setattr(_checking, "_check_body", reject)
             with pytest.raises(trioraft.WireError, match="too deep"):
                 await world.objects[0].store(ROWS)
         assert await world.objects[0].take() == []

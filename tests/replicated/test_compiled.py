@@ -19,7 +19,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 
 from tests.support.replicated.typed_values import annotated_values, describe
-from trioraft import WireError
+from trioraft import VersionError, WireError
 from trioraft.replicated import _body
 from trioraft.replicated._journal import check_storable
 from trioraft.replicated.values import Origin, _compiled, converter_for
@@ -184,11 +184,18 @@ def test_malformed_input():
         compare(body.unpack_one, "value", packed)
 
 
+def is_exact(body, arguments):
+    try:
+        return not body.needs_conversion(arguments, body.check_packed(arguments))
+    except (WireError, VersionError):
+        return False
+
+
 def test_only_what_needs_no_conversion_counts_as_exact():
     body = body_for(Order)
-    assert body.is_exact(body.pack((ORDER,), {}, True))
+    assert is_exact(body, body.pack((ORDER,), {}, True))
     for packed in corruptions(body.pack_one("value", ORDER)):
-        if body.is_exact(arguments := {"value": packed}):
+        if is_exact(body, arguments := {"value": packed}):
             with patch.object(_compiled, "_compiled", lambda _: None):
                 assert body.convert_packed(arguments, 5) is arguments
 
@@ -201,7 +208,7 @@ class Stock:
 def test_a_known_record_keeps_its_constraints():
     body = body_for(Annotated[Stock, annotated_types.Predicate(lambda stock: stock.count > 0)])
     body.pack((Stock(1),), {}, True)
-    assert not body.is_exact(body.pack((Stock(-1),), {}))
+    assert not is_exact(body, body.pack((Stock(-1),), {}))
     with pytest.raises(WireError, match="Predicate"):
         body.pack((Stock(-1),), {}, True)
 

@@ -16,7 +16,7 @@ from typing_extensions import TypeAliasType
 
 from tests.support.replicated.arguments import BUYER, RUNS, Hashed, taker
 from trioraft import Replicated, WireError, command
-from trioraft.replicated import Call, CallCodec, call_by_name, convert_call, is_exact
+from trioraft.replicated import Call, CallCodec, admit, call_by_name, convert_call
 from trioraft.replicated.exchange import resolve
 from trioraft.replicated.exchange._deferred import defer
 from trioraft.testing import LocalObject, check
@@ -86,7 +86,7 @@ async def test_the_caller_and_the_node_enforce_a_constraint(annotation, good, ba
 
     accepted, rejected = (Call("take", 1, body.pack((each,), {})) for each in (good, bad))
     assert convert_call(machine, accepted) is accepted
-    assert not is_exact(machine, CallCodec().encode(rejected))
+    assert isinstance(admit(machine, CallCodec().encode(rejected))[1], WireError)
     with pytest.raises(WireError, match=named):
         convert_call(machine, rejected)
 
@@ -120,7 +120,7 @@ async def test_other_metadata_keeps_the_fast_path():
     notes = ("cents", object(), Field(title="a"), Meta(title="a"), annotated_types.Unit("s"))
     machine, _ = taker(Annotated[(int, *notes, pydantic.PlainSerializer(str))])
     assert await machine.take(-5) == "-5"
-    assert is_exact(machine, CallCodec().encode(Call("take", 1, {"value": -5})))
+    assert not type(machine).take.body.needs_conversion({"value": -5}, ())
 
 
 async def test_json_value_is_not_a_constraint():

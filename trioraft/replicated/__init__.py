@@ -36,7 +36,8 @@ Modules:
 - `_replicated`: the `Replicated` base class, with its snapshots.
 - `_binding`: binds an object to its group, or makes a proxy.
 - `_classes`: the checks that run when a subclass is defined.
-- `_checking`: the checks of a client's call before it is proposed.
+- `_admission`: decodes, checks and converts a client's command, with the next two modules.
+- `_checking`: the rules for a call before it is proposed.
 - `_converting`: a node's conversion of the arguments for a strict group.
 - `_constraints`: checks the constraints in the annotation of a parameter.
 - `_bytecode`: finds out what the methods of a class may do.
@@ -66,6 +67,11 @@ Modules:
 
 from .._features import FINISHED_LEVEL as FINISHED_LEVEL
 from ..group import in_thread_if_long as in_thread_if_long
+from ._admission import (
+    FieldsNeededError as FieldsNeededError,
+    admit as admit,
+    check_call as check_call,
+)
 from ._atomic import Transactor as Transactor
 from ._binding import (
     calls_of as calls_of,
@@ -80,8 +86,6 @@ from ._body import Body as Body
 from ._by_name import call_by_name as call_by_name
 from ._calls import Calls as Calls
 from ._checking import (
-    check_batched as check_batched,
-    check_call as check_call,
     check_step as check_step,
     records_fields as records_fields,
 )
@@ -90,10 +94,7 @@ from ._context import CommandContext as CommandContext, SentMessage as SentMessa
 from ._converting import (
     body_of as body_of,
     convert_call as convert_call,
-    convert_command as convert_command,
     convert_question as convert_question,
-    is_exact as is_exact,
-    needs_fields as needs_fields,
 )
 from ._fields import covers as covers
 from ._large import are_large as are_large, pack_anywhere as pack_anywhere

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import (
     TYPE_CHECKING,
@@ -247,9 +247,11 @@ class Body:
                 " Nothing is in the log"
             ) from error.__cause__
 
-    def convert_packed(self, arguments: dict[str, Any], level: int) -> dict[str, Any]:
+    def convert_packed(
+        self, arguments: dict[str, Any], level: int, exact: Collection[str] = ()
+    ) -> dict[str, Any]:
         """`convert` arguments that another process has packed, and pack them for a feature level.
-        Return `arguments` itself if nothing changes.
+        Return `arguments` itself if nothing changes. `exact` is the result of `check_packed`.
 
         Raises:
             WireError: see `convert`.
@@ -258,7 +260,9 @@ class Body:
         changed = {}
         for name, packed in arguments.items():
             is_free = self._constraints_of(name) is None
-            if is_free and self._conforms(name, packed) and not is_typed(packed):
+            if is_free and (
+                name in exact or (self._conforms(name, packed) and not is_typed(packed))
+            ):
                 continue
             value = self._unpack_foreign(name, packed, "argument")
             if is_finished(packed):
@@ -275,16 +279,14 @@ class Body:
                 changed[name] = again
         return arguments | changed if changed else arguments
 
-    def is_exact(self, arguments: dict[str, Any]) -> bool:
-        """Whether packed arguments are known to match their annotations. Runs no validator."""
+    def needs_conversion(self, arguments: dict[str, Any], exact: Collection[str]) -> bool:
+        """Whether `convert_packed` might change or reject these arguments. It walks none."""
         for name, packed in arguments.items():
-            if type(packed) is not list and type(packed) in self._exact.get(name, ()):
-                continue
-            if name not in self._exact or not is_finished(packed):
-                return False
-            if not is_packed_exactly(packed[1], self.annotations.converter(name)):
-                return False
-        return True
+            if (kinds := self._exact.get(name)) is None:
+                return True
+            if name not in exact and (type(packed) is list or type(packed) not in kinds):
+                return True
+        return False
 
     def _conforms(self, name: str, value: Any) -> bool:
         """Whether an argument needs no check, judging by its class alone."""
@@ -379,21 +381,28 @@ class Body:
         """Return what this body returned as its caller would get it, or raise `WireError`."""
         return copy_result(value, self)
 
-    def check_packed(self, arguments: dict[str, Any], level: int = FINISHED_LEVEL) -> None:
+    def check_packed(
+        self, arguments: dict[str, Any], level: int = FINISHED_LEVEL
+    ) -> Collection[str]:
         """Validate arguments packed by a client, which may be an older or a foreign implementation.
+        Return the names of the typed ones that are *exact*: they certainly pass `check_type`.
 
         Raises:
             WireError, ConfigError: see `pack`.
             VersionError: a typed argument does not fit the annotations of this node.
         """
+        exact = []
         for name, where in self._where.items():
-            if type(arguments[name]) in UNCHANGING:
+            if type(packed := arguments[name]) in UNCHANGING:
                 continue
-            check_depth(arguments[name], where)
-            if not is_typed(arguments[name]):
+            if is_finished(packed) and self._is_exact(name, packed[1], level):
+                exact.append(name)
+                continue
+            check_depth(packed, where)
+            if not is_typed(packed):
                 continue
             try:
-                self._unpack_foreign(name, arguments[name], "state", level)  # runs no validators
+                self._unpack_foreign(name, packed, "state", level)  # runs no validators
             except MismatchError as error:
                 raise VersionError(
                     f"{error}, in the code of the contacted node, which may be older or newer."
@@ -401,6 +410,14 @@ class Body:
                 ) from None
         for name, check in self.checks.items():
             check(arguments[name])
+        return exact
+
+    def _is_exact(self, name: str, packed: Any, level: int) -> bool:
+        try:
+            converter = self.annotations.converter(name, level)
+        except Exception:  # noqa: BLE001  # unpacking reports an annotation that cannot be read
+            return False
+        return is_packed_exactly(packed, converter)
 
     def _unpack_foreign(
         self, name: str, packed: Any, purpose: str, level: int = FINISHED_LEVEL
@@ -451,20 +468,17 @@ class Body:
         Raises:
             MismatchError: a typed argument does not fit the annotations. The body has not run.
         """
-        values = []
-        try:
-            if type(arguments) is Unpacked and arguments.body is self:
-                values = arguments.unpacked
-            else:
-                for name in self.names:
-                    value = arguments[name]
-                    values.append(value if type(value) in UNCHANGING else unpack(value))
-        except WireError:
-            running = machine._trioraft.replica.running
-            if running and running.context and machine._trioraft.state.level < TYPED_LEVEL:
-                raise
-        if len(values) != len(self.names):  # outside `except`, for a clean traceback
-            values = self._unpack_typed(machine, arguments)
+        if type(arguments) is Unpacked and arguments.body is self:
+            values = arguments.unpacked
+        else:
+            values = []
+            for name in self.names:
+                if type(packed := arguments[name]) in UNCHANGING:
+                    values.append(packed)
+                elif is_typed(packed) and not _is_early(machine, packed):
+                    values.append(self.unpack_one(name, packed))
+                else:
+                    values.append(unpack(packed))
         loop = machine._trioraft.replica.loop
         function = self.function if loop is None else loop.place(self.function)
         if self._is_plain:
@@ -474,11 +488,13 @@ class Body:
         )
         return function(*bound.args, **bound.kwargs)
 
-    def _unpack_typed(self, machine: Replicated, arguments: dict[str, Any]) -> list[Any]:
-        running = machine._trioraft.replica.running
-        is_early = running and running.context and machine._trioraft.state.level < FINISHED_LEVEL
-        # Below its level, a finished value must fail as it does on replicas that do not know it.
-        return [
-            unpack(packed) if is_early and is_finished(packed) else self.unpack_one(name, packed)
-            for name, packed in zip(self.names, map(arguments.get, self.names), strict=True)
-        ]
+
+def _is_early(machine: Replicated, packed: Any) -> bool:
+    """Whether a command has a typed argument below the feature level of its form. It must then fail
+    as it does on replicas that do not know the form.
+    """
+    level = machine._trioraft.state.level
+    if level >= FINISHED_LEVEL or (level >= TYPED_LEVEL and not is_finished(packed)):
+        return False
+    running = machine._trioraft.replica.running
+    return bool(running and running.context)

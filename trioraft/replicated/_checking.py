@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
@@ -12,7 +12,7 @@ from .._machine import StateMachine
 from .._types import GroupId, NodeId
 from ._body import Body
 from ._bytecode import exchange_users
-from ._fields import EXTEND, FIELDS, first_unused
+from ._fields import EXTEND, FIELDS, covers, first_unused
 from ._methods import (
     LIBRARY_PREFIX,
     QUERY_STEP,
@@ -22,6 +22,7 @@ from ._methods import (
     Command,
     Method,
     Query,
+    fields_in_code,
     has_typed,
 )
 from ._negotiation import FORCE, check_code_versions
@@ -79,51 +80,10 @@ def records_fields(machine: Replicated, call: Call) -> bool:
     return is_shaped and machine._trioraft.state.level >= TYPED_LEVEL
 
 
-def check_call(
-    machine: Replicated, command: bytes, announced: Callable[[], Mapping[NodeId, int | None]] = dict
-) -> str | None:
-    """Validate a client's command before it is proposed. Members validate their own at the caller.
-
-    Return the command's name if it requires the ``operate`` right, and otherwise None.
-
-    Args:
-        announced: returns the code versions of the members.
-
-    Raises:
-        VersionError: this node's code does not know the command, so it would stop every replica.
-        BusyError: its version, level or one of its fields is not in use yet on this replica.
-        WireError: the payload is not a method call, or an argument is nested too deeply.
-        ConfigError: a built-in type rejects an argument, or a transaction is invalid.
-        EntryTooLargeError: the steps of a transaction exceed `BYTES_MAX` in a group.
-    """
-    call = CallCodec().decode(command)
-    if call.name.startswith(PREFIX):
-        steps, is_atomic = _check_begin(machine, call)
-        if is_atomic:
-            for step in steps:
-                check_step(machine, step)
-            return None
-        call = CallCodec().decode(steps[0])
-    if call.name == UPGRADE:
-        return _check_upgrade(machine, call, announced)
-    method = _check_command(machine, call)
-    return call.name.removeprefix(LIBRARY_PREFIX) if method.is_operation else None
-
-
-def check_batched(machine: Replicated, command: bytes) -> bool:
-    """Like `check_call`, for a call in a batch. It must be a method that needs no further right.
-    Return whether its arguments may need conversion.
-    """
-    method = _check_command(machine, call := CallCodec().decode(command))
-    if method.is_operation:
-        raise ConfigError("an operation cannot be in a batch: send it alone")
-    body = method.bodies[call.version]
-    return machine._trioraft.checks_arguments and not body.is_exact(call.arguments)
-
-
-def _check_upgrade(
+def check_upgrade(
     machine: Replicated, call: Call, announced: Callable[[], Mapping[NodeId, int | None]]
 ) -> str | None:
+    """Validate an upgrade entry. Return its name if it requires the ``operate`` right."""
     if FIELDS in call.arguments or has_typed(call.arguments):
         _check_level(machine, TYPED_LEVEL)
     if call == STRICT_CALL:
@@ -143,14 +103,19 @@ def _check_upgrade(
     return "upgrade"
 
 
-def _check_command(machine: Replicated, call: Call) -> Method[..., Any]:
-    """Validate a call of a command, and return that. `check_call` lists the errors."""
+def check_command(machine: Replicated, call: Call) -> tuple[Method[..., Any], Collection[str]]:
+    """Validate a call of a command, and return that with the result of `Body.check_packed`.
+    `admit` lists the errors.
+    """
     method = machine._trioraft_methods.get(call.name)
     body = method.bodies.get(call.version) if isinstance(method, Command) else None
     return _check_body(machine, call, body)
 
 
-def _check_body(machine: Replicated, call: Call, body: Body | None) -> Method[..., Any]:
+def _check_body(
+    machine: Replicated, call: Call, body: Body | None
+) -> tuple[Method[..., Any], Collection[str]]:
+    state = machine._trioraft.state
     if is_typed_call := has_typed(call.arguments):
         has_finished = any(map(is_finished, call.arguments.values()))
         _check_level(machine, FINISHED_LEVEL if has_finished else TYPED_LEVEL)
@@ -161,19 +126,33 @@ def _check_body(machine: Replicated, call: Call, body: Body | None) -> Method[..
             f"{asked}{version} is not known to the contacted node, which may have a different or"
             " older class. Nothing is in the log"
         )
-    body.check_packed(call.arguments, machine._trioraft.state.level)
+    exact = body.check_packed(call.arguments, state.level)
     if call.version > machine.version_in_use:
         raise BusyError(
             f"version {call.version} of {type(machine).__name__} is not in use yet on the"
             " contacted node"
         )
-    if is_typed_call and (unused := first_unused(call.arguments, machine._trioraft.state.fields)):
-        raise BusyError(f"{unused} is not in use yet on the contacted node")
+    if is_typed_call:
+        doubtful = call.arguments
+        # An exact argument has only fields of this code. Those of queries are never recorded.
+        if exact and call.version != QUERY_STEP and _uses_own_fields(machine):
+            doubtful = {name: packed for name, packed in doubtful.items() if name not in exact}
+        if doubtful and (unused := first_unused(doubtful, state.fields)):
+            raise BusyError(f"{unused} is not in use yet on the contacted node")
     method = machine._trioraft_methods[call.name]
     _check_level(machine, method.feature_level)
-    if machine._trioraft.state.level < EXCHANGE_LEVEL and needs_exchange(machine, body):
+    if state.level < EXCHANGE_LEVEL and needs_exchange(machine, body):
         _check_level(machine, EXCHANGE_LEVEL)
-    return method
+    return method, exact
+
+
+def _uses_own_fields(machine: Replicated) -> bool:
+    """Whether all fields and enum members of this code are in use."""
+    replica = machine._trioraft.replica
+    table, known = replica.state.fields, replica.compared_fields
+    if known is None or known[0] is not table:  # a table is replaced, and never changed
+        known = replica.compared_fields = table, covers(table, fields_in_code(type(machine)))
+    return known[1]
 
 
 def _check_level(machine: Replicated, level: int) -> None:
@@ -185,8 +164,13 @@ def _check_level(machine: Replicated, level: int) -> None:
 
 
 def check_step(machine: Replicated, step: bytes) -> None:
-    """Validate a step of a transaction for this object. `check_call` lists the errors."""
-    call = CallCodec().decode(step)
+    """Validate a step of a transaction for this object. `admit` lists the errors."""
+    check_decoded_step(machine, CallCodec().decode(step))
+
+
+def check_decoded_step(machine: Replicated, call: Call) -> Collection[str]:
+    """Like `check_step`. For a command, return the result of `Body.check_packed`."""
+    exact: Collection[str] = ()
     method = machine._trioraft_methods.get(call.name)
     if call.version == QUERY_STEP and isinstance(method, Query):
         for body in method.bodies.values():  # an upgrade may come before the step's turn
@@ -194,14 +178,18 @@ def check_step(machine: Replicated, step: bytes) -> None:
         function = method.body.function
         is_private = function.__name__.startswith("_") and function.__name__ not in _PRIVATE_STEPS
         is_allowed = not (method.body.is_built_in and is_private)
+    elif call.name == UPGRADE:
+        is_allowed = False
     else:
-        is_allowed = call.name != UPGRADE and not _check_command(machine, call).is_operation
+        method, exact = check_command(machine, call)
+        is_allowed = not method.is_operation
     if not is_allowed:
         name = call.name.removeprefix(LIBRARY_PREFIX) or "upgrade"
         raise ConfigError(f"{name}() cannot be a step of a transaction: call it directly")
+    return exact
 
 
-def _check_begin(machine: Replicated, call: Call) -> tuple[Sequence[bytes], bool]:
+def check_begin(machine: Replicated, call: Call) -> tuple[list[Call], bool]:
     """Validate the plan of a transaction. Return this group's steps, and whether it is atomic."""
     if call[:2] != (f"{PREFIX}begin", 1):
         raise VersionError(
@@ -232,12 +220,13 @@ def _check_begin(machine: Replicated, call: Call) -> tuple[Sequence[bytes], bool
             f"a transaction can have {STEPS_MAX} steps in {GROUPS_MAX} groups, or a single call if"
             " it is not atomic: split it"
         )
+    own: list[Call] = []
     for group_id, steps in plan:
         if is_atomic and sum(map(len, steps)) > BYTES_MAX:
             raise EntryTooLargeError(f"the steps for group {group_id} exceed {BYTES_MAX} bytes")
-        for step in steps:
-            CallCodec().decode(step)
-    return plan[0][1], is_atomic
+        decoded = [*map(CallCodec().decode, steps)]
+        own = own or decoded
+    return own, is_atomic
 
 
 def _is_id(value: object) -> bool:

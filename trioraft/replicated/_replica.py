@@ -127,6 +127,8 @@ class ObjectReplica:
         """Set while the worker thread of a long walk runs commands or queries."""
         self.applied_name = ""
         """The logged name of the latest command. That of its body may differ between releases."""
+        self.compared_fields: tuple[FieldTable, bool] | None = None
+        """The table that `_checking` saw last, and whether it covers the fields of this code."""
         self.plain_calls: Final = Counter[str]()
         """How often `_mistakes` has checked each plain method."""
 

@@ -44,7 +44,7 @@ from trioraft.replicated import (
     UPGRADE,
     Call,
     CallCodec,
-    check_batched,
+    admit,
     check_call,
     check_step,
     open_answer,
@@ -274,8 +274,8 @@ def apply_batch(given: Case) -> None:
     machine, table, admitted = restored(original), SessionTable(()), {}
     for sequence, call in batch.items():
         with suppress(VersionError, BusyError, WireError, ConfigError):
-            check_batched(machine, call)
-            admitted[sequence] = call
+            _, own = admit(machine, call, is_batched=True)
+            admitted[sequence] = own if isinstance(own, bytes) else call
 
     def run(call: bytes) -> tuple[bytes, None]:
         index = 1000 + len(ran)

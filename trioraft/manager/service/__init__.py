@@ -3,7 +3,7 @@
 - `_service`: checks a client's rights, and dispatches or relays its requests.
 - `_methods`: the table of methods, with the right that each requires.
 - `_access`: what a client may do. `_plans` extends that to the groups of a transaction.
-- `_converter`: makes the arguments for a strict group match their annotations.
+- `_admitter`: admits clients' commands and batches, and converts queries for a strict group.
 - `_long_checks`: checks large requests in a worker thread.
 
 Each family of methods has a module, and `_arguments` has the checks that they share:

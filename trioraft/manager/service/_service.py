@@ -21,27 +21,22 @@ import trio
 from ..._errors import (
     BusyError,
     ConfigError,
-    EntryTooLargeError,
     GroupNotFoundError,
     NotAllowedError,
     OutcomeUnknownError,
     UnknownMethodError,
-    VersionError,
-    WireError,
     repr_of,
 )
 from ..._features import OWNERS_LEVEL
 from ..._types import DIRECTORY, GroupKey, NodeId
-from ...group import LONG_BYTES, RaftGroup, driver_of, in_thread, is_long
-from ...replicated import Replicated, calls_of, check_batched, check_call
+from ...group import RaftGroup, driver_of, in_thread, is_long
+from ...replicated import calls_of
 from ...replicated.exchange import Handover
 from ...sessions import (
     QueryWaiter,
     Waiter,
     check_entry,
     command_of,
-    decode_batch,
-    encode_batch,
     encode_open,
     is_batch,
     is_opening,
@@ -54,8 +49,8 @@ from .._config import Right, Rights
 from .._operations import Operations
 from . import _plans, _reads
 from ._access import Access, covers
+from ._admitter import Admitter
 from ._arguments import check_running, object_of, recreated_error, replica_of
-from ._converter import RequestConverter
 from ._long_checks import LongChecks, WalkFunction, WalkNeeded
 from ._methods import METHODS, Method
 
@@ -98,7 +93,7 @@ class NodeService:
         self._operations, self._parts = operations, operations.parts
         self._access = Access(operations.parts, clients)
         self._relay: Relay | None = None
-        self._converter = RequestConverter()
+        self._admitter = Admitter(self._parts, self._access)
         self._checks = LongChecks(self._parts.nursery, self._submit)
 
     def is_operator(self, client: str) -> bool:
@@ -311,10 +306,9 @@ class NodeService:
         if group.key != key:
             raise recreated_error(self._parts, group, key)
         check_running(group)
-        converts = calls_of(machine).checks_arguments
         if kind is not RequestKind.SESSION:
-            if converts:
-                payload = self._converter.query(group, payload, walk)
+            if calls_of(machine).checks_arguments:
+                payload = self._admitter.query(group, payload, walk)
             if caller.name is not None:
                 payload = _plans.own_encoded_question(caller.name, payload)
             return group, payload
@@ -324,12 +318,9 @@ class NodeService:
             # or disable eviction.
             payload = encode_open(group.config.sessions_max)
         elif (command := command_of(payload)) is not None and is_batch(payload):
-            payload = payload.removesuffix(command) + self._admit_batch(group, command, walk)
+            payload = payload.removesuffix(command) + self._admitter.batch(group, command)
         elif command is not None:
-            self._check_command(caller, group, machine, command, walk)
-            own = self._converter.command(group, command, walk) if converts else command
-            if own is not command:
-                self._check_command(caller, group, machine, own, walk)
+            own = self._admitter.command(caller.name, group, command, walk)
             if caller.name is not None:
                 own = _plans.own_command(caller.name, own)
             if own is not command:
@@ -340,51 +331,6 @@ class NodeService:
         if caller.name is not None and driver_of(group).leader_supports(OWNERS_LEVEL):
             payload = with_owner(caller.name, payload)
         return group, payload
-
-    def _admit_batch(self, group: RaftGroup, command: bytes, walk: WalkFunction) -> bytes:
-        """Check and convert the calls of a batch, and return it without those that fail. The
-        client repeats these alone, and all if this raises, so each gets its own error.
-        """
-        machine, limit = object_of(group), driver_of(group).requests.batch_bytes()
-        if len(command) > limit:
-            raise VersionError(f"group {group.id} takes no such batch: send its calls one by one")
-        if (given := decode_batch(command)) is None:
-            raise WireError("a session entry with sequence 0 must be a batch of calls")
-        admitted = {}
-        for sequence, call in given.items():
-            try:
-                converts = check_batched(machine, call)
-                own = self._converter.command(group, call, walk) if converts else call
-                if own is not call:
-                    walk(check_batched, machine, own)
-            except Exception:  # noqa: BLE001, S112  # see above; a validator may raise anything
-                continue
-            admitted[sequence] = own
-        if admitted == given:
-            return command
-        if not admitted or len(command := encode_batch(admitted)) > group.config.entry_bytes_max:
-            raise ConfigError("these calls cannot share a request: send them one by one")
-        return command
-
-    def _check_command(
-        self,
-        caller: Caller,
-        group: RaftGroup,
-        machine: Replicated,
-        command: bytes,
-        walk: WalkFunction,
-    ) -> None:
-        if len(command) > group.config.entry_bytes_max:
-            raise EntryTooLargeError(
-                f"the command has {len(command)} bytes; entry_bytes_max of group {group.id} is"
-                f" {group.config.entry_bytes_max}"
-            )
-        # NB: an unknown command would stop every replica.
-        announced = partial(self._parts.node.versions.announced, driver_of(group))
-        if len(command) > LONG_BYTES:  # a thread must not read the node's tables
-            announced = partial(dict, announced())
-        if (name := walk(check_call, machine, command, announced)) and caller.name is not None:
-            self._access.check(caller.name, f"{name}()", "operate", group.id)
 
     def _check_group(self, group_id: Any) -> None:
         if type(group_id) is not int:

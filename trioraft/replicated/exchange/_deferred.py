@@ -169,7 +169,7 @@ def name_of(deferred: bytes) -> str:
 
 def resolve(machine: Replicated, deferred: bytes) -> Call | MessageFailure:
     """Match a deferred call with the newest body in use that takes its arguments, and convert those
-    for a strict group. Check the result with `check_call` before it is proposed.
+    for a strict group. Check the result with `check_step` before it is proposed.
     """
     name, positional, named = decode_value(deferred)
     method, version = machine._trioraft_methods.get(name), machine._trioraft.state.version
