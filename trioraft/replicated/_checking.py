@@ -116,7 +116,7 @@ def _check_body(
     machine: Replicated, call: Call, body: Body | None
 ) -> tuple[Method[..., Any], Collection[str]]:
     state = machine._trioraft.state
-    if is_typed_call := has_typed(call.arguments):
+    if state.level < FINISHED_LEVEL and has_typed(call.arguments):
         has_finished = any(map(is_finished, call.arguments.values()))
         _check_level(machine, FINISHED_LEVEL if has_finished else TYPED_LEVEL)
     if body is None or not body.takes(call.arguments):
@@ -127,20 +127,21 @@ def _check_body(
             " older class. Nothing is in the log"
         )
     exact = body.check_packed(call.arguments, state.level)
-    if call.version > machine.version_in_use:
+    if call.version > state.version:
         raise BusyError(
             f"version {call.version} of {type(machine).__name__} is not in use yet on the"
             " contacted node"
         )
-    if is_typed_call:
+    if state.fields:
         doubtful = call.arguments
         # An exact argument has only fields of this code. Those of queries are never recorded.
         if exact and call.version != QUERY_STEP and _uses_own_fields(machine):
             doubtful = {name: packed for name, packed in doubtful.items() if name not in exact}
-        if doubtful and (unused := first_unused(doubtful, state.fields)):
+        if has_typed(doubtful) and (unused := first_unused(doubtful, state.fields)):
             raise BusyError(f"{unused} is not in use yet on the contacted node")
     method = machine._trioraft_methods[call.name]
-    _check_level(machine, method.feature_level)
+    if method.feature_level > state.level:
+        _check_level(machine, method.feature_level)
     if state.level < EXCHANGE_LEVEL and needs_exchange(machine, body):
         _check_level(machine, EXCHANGE_LEVEL)
     return method, exact
@@ -181,8 +182,8 @@ def check_decoded_step(machine: Replicated, call: Call) -> Collection[str]:
     elif call.name == UPGRADE:
         is_allowed = False
     else:
-        method, exact = check_command(machine, call)
-        is_allowed = not method.is_operation
+        command, exact = check_command(machine, call)
+        is_allowed = not command.is_operation
     if not is_allowed:
         name = call.name.removeprefix(LIBRARY_PREFIX) or "upgrade"
         raise ConfigError(f"{name}() cannot be a step of a transaction: call it directly")

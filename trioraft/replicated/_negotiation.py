@@ -167,9 +167,10 @@ class Negotiator:
         """
 
         def is_known_to_fit() -> bool:
-            return any(
-                own == table or (own.keys() <= table.keys() and not first_unused(arguments, table))
-                for table in (self._state.fields, self._learned_fields)
+            tables = self._state.fields, self._learned_fields
+            return own in tables or any(
+                own.keys() <= table.keys() and not first_unused(arguments, table)
+                for table in tables
             )
 
         if is_known_to_fit() and not (self._fields_lock and self._fields_lock.locked()):
