@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import gc
+import itertools
 import json
 import sys
 from collections.abc import AsyncIterator
@@ -14,8 +15,8 @@ from kv_node.parent import die_with_parent
 
 import trioraft
 from benchmarks.node import GC_THRESHOLDS
-from benchmarks.objects.classes import ORDER, Store, StrictStore
-from benchmarks.objects.process import COUNTERS, LOCK, MAP, STORE, STRICT_STORE
+from benchmarks.objects.classes import ORDER, SHOP_ORDERS, Shop, Store, StrictStore
+from benchmarks.objects.process import COUNTERS, LOCK, MAP, SHOP, STORE, STRICT_STORE
 from benchmarks.objects.timing import VALUE, Operation, Timing, key_of
 from trioraft.objects import Counter, Lock, Map
 
@@ -29,6 +30,7 @@ async def open_trioraft(addresses: list[str]) -> AsyncIterator[dict[str, Operati
     async with trioraft.connect(addresses, cluster_id="bench") as cluster:
         values, locks = cluster.open(MAP, Map), cluster.open(LOCK, Lock)
         store, strict = cluster.open(STORE, Store), cluster.open(STRICT_STORE, StrictStore)
+        shop, orders = cluster.open(SHOP, Shop), itertools.cycle(SHOP_ORDERS)
         counters = [cluster.open(group, Counter) for group in COUNTERS]
 
         async def transfer(source: int, target: int) -> None:
@@ -49,6 +51,7 @@ async def open_trioraft(addresses: list[str]) -> AsyncIterator[dict[str, Operati
             "strict_put": lambda task: strict.put(key_of(task), VALUE),
             "record": lambda task: store.place(key_of(task), ORDER),
             "strict_record": lambda task: strict.place(key_of(task), ORDER),
+            "readme": lambda _: shop.place(next(orders)),
             "one_group": lambda _: transfer(0, 0),
             "pairs": lambda task: transfer(2 * task, 2 * task + 1),
             "hold": hold,

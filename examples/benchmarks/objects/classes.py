@@ -1,4 +1,4 @@
-"""The classes of an application: stores of bytes and of typed records."""
+"""The classes of an application: stores of bytes and of typed records, and the README's shop."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from uuid import UUID, uuid4
 import trioraft
 
 _HAS_STRICT = "strict" in inspect.signature(trioraft.Replicated.__init_subclass__).parameters
+_STRICT = {"strict": True} if _HAS_STRICT else {}
 
 
 class Status(enum.Enum):
@@ -69,5 +70,28 @@ class Store(trioraft.Replicated):
         return self.values.get(key)
 
 
-class StrictStore(Store, **({"strict": True} if _HAS_STRICT else {})):
-    """On a commit without strict groups, an ordinary class that no row measures."""
+class StrictStore(Store, **_STRICT):
+    """On a commit without strict groups, this and `Shop` are ordinary classes."""
+
+
+@dataclass(frozen=True)
+class ShopOrder:
+    id: UUID
+    total: Decimal
+
+
+SHOP_ORDERS = [ShopOrder(uuid4(), Decimal("19.90")) for _ in range(4_000)]
+"""The callers cycle through these, so that a faster system does not get a larger state."""
+
+
+class Shop(trioraft.Replicated, **_STRICT):
+    """The state and the command of the README's example."""
+
+    orders: dict[UUID, ShopOrder]
+
+    def __init__(self) -> None:
+        self.orders = {}
+
+    @trioraft.command
+    def place(self, order: ShopOrder) -> None:
+        self.orders[order.id] = order

@@ -18,7 +18,7 @@ from kv_node.paths import typed_path
 
 import trioraft
 from benchmarks.node import GC_THRESHOLDS, read_requests
-from benchmarks.objects.classes import Store, StrictStore
+from benchmarks.objects.classes import Shop, Store, StrictStore
 from benchmarks.objects.timing import VALUE, Operation, Timing, key_of
 from trioraft.objects import Counter, Lock, Map, Queue
 
@@ -48,7 +48,7 @@ class FillableMap(Map):
                 self._items[key] = value, self._version, math.inf
 
 
-MAP, QUEUE, LOCK, LARGE_MAP, STORE, STRICT_STORE = range(1, 7)
+MAP, QUEUE, LOCK, LARGE_MAP, STORE, STRICT_STORE, SHOP = range(1, 8)
 CLASSES = {
     MAP: Map,
     QUEUE: Queue,
@@ -56,6 +56,7 @@ CLASSES = {
     LARGE_MAP: FillableMap,
     STORE: Store,
     STRICT_STORE: StrictStore,
+    SHOP: Shop,
 }
 PAIRS = 16
 COUNTERS = range(100, 100 + 2 * PAIRS)

@@ -103,6 +103,17 @@ def sections() -> dict[str, list[Row]]:
         return Row(text, "ms", WatchDelay(watcher), 3, OWN, WatchDelay("leader"))
 
     return {
+        "readme": [
+            Row(
+                "asyncio client: the README's command, 500 in flight",
+                "/s",
+                many("readme"),
+                0.8,
+                "etcd",
+                many("put"),
+                (BEFORE, "etcd"),
+            ),
+        ],
         "asyncio": [
             client("put, 500 in flight", many("put"), 1.7),
             client("get, 500 in flight", many("get"), 1.6),
@@ -145,8 +156,7 @@ def sections() -> dict[str, list[Row]]:
                 "asyncio client: command with a record, in a strict class",
                 "/s",
                 many("strict_record"),
-                1.5,
-                base=many("record"),  # earlier commits have no strict classes
+                1.3,
             ),
         ],
         "transactions": [
