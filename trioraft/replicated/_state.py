@@ -38,6 +38,7 @@ from .values import (
     UNCHANGING,
     Converter,
     MismatchError,
+    Place,
     SortedDict,
     attribute_converter,
     encode_items,
@@ -47,6 +48,7 @@ from .values import (
     pack,
     place_of,
     state_packer,
+    try_pack_state,
     unpack,
     unpack_items,
     unpack_state,
@@ -100,12 +102,11 @@ def read_attributes(machine: StateMachine, library: type = StateMachine) -> dict
     """Return the user's attributes, from `__dict__` and slots. The slots of `library` and its bases
     are excluded.
     """
-    attributes = {
-        name: getattr(machine, name)
-        for name in _slots(type(machine), library)
-        if hasattr(machine, name)
-    }
-    attributes.update(vars(machine))
+    if slots := _slots(type(machine), library):
+        attributes = {name: getattr(machine, name) for name in slots if hasattr(machine, name)}
+        attributes.update(vars(machine))
+    else:
+        attributes = {**vars(machine)}
     attributes.pop("__orig_class__", None)  # set by `Map[int]()`, not by the user
     return attributes
 
@@ -155,7 +156,9 @@ class _Attribute:
     ) -> None:
         self._name, self._owner, self._kind, self._level = name, owner, kind, level
         self._where = f"attribute {name!r} of {owner}"
-        self._packer = state_packer(level, is_digest=is_digest)
+        self._packer, self._is_digest = state_packer(level, is_digest=is_digest), is_digest
+        self._place: Place | None = None
+        """Set by the first typed item. The others then try the compiled path first."""
 
     @cached_property
     def _converter(self) -> Converter:
@@ -173,22 +176,28 @@ class _Attribute:
             converter = self._converter
             if converter is ANYTHING and self._level < TYPED_LEVEL:
                 raise  # the text may become the result of a migration
-            has_numbers = self._level >= FINISHED_LEVEL and without_numpy(value) is not value
-            if converter is ANYTHING and not has_numbers:
+            if converter is ANYTHING and (
+                self._level < FINISHED_LEVEL or without_numpy(value) is value
+            ):
                 raise with_advice(error, f"annotate {self._name!r} in the class body") from None
-        packed = self._packer.pack_at(
-            value, place_of(converter), f"{self._where}: {self._name}", first
-        )
+        place = place_of(converter)
+        if (packed := try_pack_state(value, place, self._is_digest, first)) is None:
+            packed = self._packer.pack_at(value, place, f"{self._where}: {self._name}", first)
         if self._level < TYPED_LEVEL:
             raise WireError(
                 f"{self._where}: typed values need feature level {TYPED_LEVEL}, and the group is at"
                 f" level {self._level}: start or upgrade the other members"
             )
+        self._place = place
         return packed
 
     def items(self, value: Iterable[Any], first: int = 0) -> Iterator[tuple[Any]]:
         """Yield the packed items of a list or tuple, or of a slice that starts at `first`."""
         for index, item in enumerate(value, first):
+            place = self._place
+            if place and (packed := try_pack_state(item, place.item(index), self._is_digest)):
+                yield (packed,)
+                continue
             try:
                 yield (pack(item, self._where, STORED_DEPTH_MAX, 1),)
             except WireError:
@@ -197,13 +206,20 @@ class _Attribute:
     def pairs(self, pairs: Iterable[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:
         """Yield the packed keys and values of a dict."""
         for key, item in pairs:
-            if not is_scalar(key):
-                yield tuple(self.pack({key: item})[2:])
+            entry, is_typed = {key: item}, not is_scalar(key)
+            if place := self._place:
+                name = try_pack_state(key, place.key, self._is_digest) if is_typed else key
+                packed = try_pack_state(item, place.value(key), self._is_digest)
+                if name is not None and packed is not None:
+                    yield name, packed
+                    continue
+            if is_typed:
+                yield tuple(self.pack(entry)[2:])
                 continue
             try:
                 yield key, pack(item, self._where, STORED_DEPTH_MAX, 1)
             except WireError:
-                yield key, self.pack({key: item})[key]
+                yield key, self.pack(entry)[key]
 
 
 def pack_attributes(attributes: dict[str, Any], kind: type) -> dict[str, Any]:

@@ -8,6 +8,7 @@ Modules:
 - `_values`: serializable values and `SortedDict`.
 - `_typed`, `_instances` and `_annotated`: packing of all other values, by their annotations.
 - `_finished`: packing of values whose validators must not run again.
+- `_compiled` and `_codecs`: the fast path for common annotations.
 - `_aliases`: finds the values that only their constructors can rebuild.
 - `_conforming`: makes the arguments for a strict group match their annotations.
 - `_field_aliases`: lets those arguments name the fields of a model by their aliases.
@@ -28,6 +29,7 @@ from ._aliases import Origin as Origin
 from ._annotated import (
     RESULT as RESULT,
     Annotations as Annotations,
+    Place as Place,
     annotated_attributes as annotated_attributes,
     attribute_converter as attribute_converter,
     place_of as place_of,
@@ -42,8 +44,12 @@ from ._columns import (
 from ._compiled import (
     is_known_to_fit as is_known_to_fit,
     is_packed_exactly as is_packed_exactly,
+    pack_result as pack_result,
     try_pack as try_pack,
+    try_pack_state as try_pack_state,
     unpack_argument as unpack_argument,
+    unpack_result as unpack_result,
+    unpack_state as unpack_state,
 )
 from ._conforming import (
     check_type as check_type,
@@ -72,10 +78,7 @@ from ._copying import (
 from ._field_aliases import has_field_aliases as has_field_aliases
 from ._finished import (
     pack_finished as pack_finished,
-    pack_result as pack_result,
     state_packer as state_packer,
-    unpack_result as unpack_result,
-    unpack_state as unpack_state,
 )
 from ._freezing import (
     IMMUTABLE as IMMUTABLE,

@@ -82,6 +82,11 @@ def state_packer(level: int, *, is_digest: bool) -> Packer:
     return kind(STORED_DEPTH_MAX, is_digest=is_digest, is_state=True, level=level)
 
 
+def digest_default(field: Field) -> tuple[Any, str]:
+    """Return the `packed_default` of a field in a digest."""
+    return packed_default(field, _DigestPacker, False, True, False)
+
+
 def unpack_state(packed: Any, converter: Converter, path: str) -> Any:
     """Reverse a `state_packer` of any level. The errors are those of `unpack_typed`."""
     return _FinishedUnpacker("state").unpack_at(packed, place_of(converter), path)
@@ -221,7 +226,7 @@ class _FinishedUnpacker(Unpacker):
         if type(packed) is not dict:
             raise MisfitError("expected attributes by name")
         for each, item in packed.items():
-            if _can_hold(record.kind, each):
+            if can_hold(record.kind, each):
                 details[each] = self.unpack(item, _inferred_place(record))
 
 
@@ -231,7 +236,7 @@ class _DroppingUnpacker(_FinishedUnpacker):
     def _add_detail(
         self, details: dict[str, Any], record: Instance, name: str, packed: Any
     ) -> None:
-        if name.startswith("$") or _can_hold(record.kind, name):
+        if name.startswith("$") or can_hold(record.kind, name):
             try:
                 super()._add_detail(details, record, name, packed)
             except UnknownError:
@@ -261,7 +266,7 @@ class _ResultUnpacker(_FinishedUnpacker):
 
 
 @lru_cache(maxsize=4096)
-def _can_hold(kind: type, name: str) -> bool:
+def can_hold(kind: type, name: str) -> bool:
     """Whether instances can have a plain attribute of this name."""
     member = type(inspect.getattr_static(kind, name, None))
     if member is MemberDescriptorType and not name.startswith("__"):

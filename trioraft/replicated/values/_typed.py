@@ -60,9 +60,10 @@ ITEMS: Final = 6
 PAIRS: Final = 7
 FINISHED: Final = 8
 """Like `ARGUMENT`, for a finished value."""
+CHOSEN: Final = "|"
+"""Starts the name of a class that selects among the members of a union."""
 
 _WHOLE: Final = (ARGUMENT, FINISHED)
-_CHOSEN: Final = "|"
 _ITEMS: Final[dict[str, Any]] = {kind.__name__: kind for kind in (set, frozenset, deque)}
 _PAIRS: Final[dict[str, Any]] = {kind.__name__: kind for kind in (dict, OrderedDict, Counter)}
 
@@ -229,7 +230,7 @@ class Packer:
             raise
         if len(place.records) > 1 and [each.tag for each in place.records].count(record.tag) > 1:
             raise MisfitError(f"two members of the union are named {record.tag}: rename one")
-        label = _CHOSEN + record.tag if is_chosen or len(place.records) > 1 else record.tag
+        label = CHOSEN + record.tag if is_chosen or len(place.records) > 1 else record.tag
         if details:
             return [RECORD, label, fields, defaults, details]
         return [RECORD, label, fields, defaults] if defaults else [RECORD, label, fields]
@@ -264,11 +265,11 @@ class Packer:
             label = _label(leaf, value)
             if self._is_digest:
                 return [LEAF, packed]
-            return [LEAF, label if len(place.leaves) == 1 else _CHOSEN + label, packed]
+            return [LEAF, label if len(place.leaves) == 1 else CHOSEN + label, packed]
         if self._level >= FINISHED_LEVEL and (scalar := python_scalar(value)) is not value:
             kind: Any = type(value)
             exact = library_converter(kind) if self._is_state else None
-            return scalar if exact is None else [LEAF, _CHOSEN + exact.name, scalar]
+            return scalar if exact is None else [LEAF, CHOSEN + exact.name, scalar]
         if type(value) is int:
             raise MisfitError("an int must fit in 64 bits: use Decimal or str for a larger one")
         raise error or MisfitError(place.why_not(type(value)))
@@ -409,7 +410,7 @@ class Unpacker:
         details[name] = self.unpack(packed, _place_of_detail(record, name))
 
     def _choose(self, label: str, place: Place) -> Instance:
-        name = label.removeprefix(_CHOSEN)
+        name = label.removeprefix(CHOSEN)
         if len(place.records) == 1 and name == label:
             return place.records[0]
         for record in place.records:
@@ -423,7 +424,7 @@ class Unpacker:
         return self.unpack(packed, place_of(field.converter))
 
     def _leaf(self, label: str, plain: Any, place: Place) -> Any:
-        name = label.removeprefix(_CHOSEN)
+        name = label.removeprefix(CHOSEN)
         if name.startswith(NUMPY):  # state keeps these without an annotation
             if (exact := numpy_converter(name)) is None:
                 raise UnknownError(f"{show(name)} needs `import numpy` at the top of the module")
@@ -475,10 +476,10 @@ def to_plain_form(packed: Any, *, masks_secrets: bool = False) -> Any:
         case items if tag in (LIST, TUPLE):
             return (list if tag == LIST else tuple)(map(convert, items))
         case [str(label), plain] if tag == LEAF:
-            is_masked = masks_secrets and label.removeprefix(_CHOSEN) in SECRETS
+            is_masked = masks_secrets and label.removeprefix(CHOSEN) in SECRETS
             return "**********" if is_masked else convert(plain)
         case [str(label), dict(fields), *_] if tag == RECORD:
-            return ({"$type": label[1:]} if label[:1] == _CHOSEN else {}) | convert(fields)
+            return ({"$type": label[1:]} if label[:1] == CHOSEN else {}) | convert(fields)
         case [str(), *items] if tag == ITEMS:
             return [*map(convert, items)]
         case items if tag in (SORTED, PAIRS):
@@ -499,7 +500,7 @@ def first_unlisted(packed: Any, table: dict[str, list[str]]) -> tuple[str, str] 
     if type(packed) is dict:
         inner = packed.values()
     elif packed[0] == LEAF:
-        kind = packed[1].removeprefix(_CHOSEN)
+        kind = packed[1].removeprefix(CHOSEN)
         if kind in table and (name := member_name(packed[2])) not in table[kind]:
             return kind, name
         return None
@@ -507,7 +508,7 @@ def first_unlisted(packed: Any, table: dict[str, list[str]]) -> tuple[str, str] 
         _, label, fields, *rest = packed
         if rest:
             fields = {name: item for name, item in fields.items() if name not in rest[0]}
-        if (listed := table.get(kind := label.removeprefix(_CHOSEN))) is not None:
+        if (listed := table.get(kind := label.removeprefix(CHOSEN))) is not None:
             for name in fields:
                 if name not in listed:
                     return kind, name

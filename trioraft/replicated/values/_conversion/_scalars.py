@@ -5,6 +5,7 @@ from __future__ import annotations
 import decimal
 import enum
 from collections.abc import Iterable
+from functools import cache, cached_property
 from typing import Any, Final
 from uuid import UUID
 
@@ -63,20 +64,40 @@ class Text(Converter):
 
     def format(self, value: Any) -> str:
         """Return the text of a value."""
-        import msgspec  # late, to keep `import trioraft` cheap
-
-        text: str = msgspec.to_builtins(value)
+        text: str = _msgspec().to_builtins(value)
         return text
 
     def parse(self, plain: Any) -> Any:
         """Return the value of a text, or raise `ValueError`."""
-        import msgspec  # late, to keep `import trioraft` cheap
-
+        msgspec = _msgspec()
         if type(plain) is not str:
             raise TypeError
         try:
             return msgspec.convert(plain, self.kind)
         except msgspec.ValidationError:
+            raise ValueError from None
+
+
+@cache
+def _msgspec() -> Any:
+    import msgspec  # late, to keep `import trioraft` cheap
+
+    return msgspec
+
+
+class _Uuid(Text):
+    """Reuses a decoder, because `msgspec.convert` analyzes the class at each call."""
+
+    @cached_property
+    def _from_json(self) -> Any:
+        return _msgspec().json.Decoder(UUID).decode
+
+    def parse(self, plain: Any) -> Any:
+        if type(plain) is not str or "\\" in plain:  # JSON would read an escape
+            return super().parse(plain)
+        try:
+            return self._from_json(f'"{plain}"')
+        except _msgspec().DecodeError:
             raise ValueError from None
 
 
@@ -89,8 +110,10 @@ class _Decimal(Text):
         return self._CONTEXT.to_sci_string(value)
 
     def parse(self, plain: Any) -> Any:
+        if type(plain) is str:
+            return decimal.Decimal(plain, self._CONTEXT)
         # A number is what a person would write in JSON.
-        if type(plain) not in (str, int, float):
+        if type(plain) not in (int, float):
             raise TypeError
         return decimal.Decimal(str(plain), self._CONTEXT)
 
@@ -165,6 +188,6 @@ SCALAR_CONVERTERS: Final[dict[type, Converter]] = {
     float: Primitive(float, int, bool),
     str: Primitive(str),
     bytes: Primitive(bytes),
-    UUID: Text(UUID, "123e4567-e89b-12d3-a456-426614174000"),
+    UUID: _Uuid(UUID, "123e4567-e89b-12d3-a456-426614174000"),
     decimal.Decimal: _Decimal(decimal.Decimal, "19.90"),
 }

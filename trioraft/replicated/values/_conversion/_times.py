@@ -21,11 +21,16 @@ _PARTS: Final = rf"(?a)([^\[]+)(?:\[({_ZONE})\]|\[name=({_NAME})\])?(\[fold=1\])
 
 
 class _Clock(Text):
-    """`datetime` or `time`. msgspec is not used, since it rounds offsets to whole minutes."""
+    """`datetime` or `time`. msgspec only formats UTC, since it rounds offsets to minutes."""
 
     def format(self, value: Any) -> str:
         zone = value.tzinfo
         text: str
+        if zone is UTC and self.kind is datetime and not value.fold:
+            # Faster than `isoformat`. The length rules out any other spelling that RFC 3339 allows.
+            text = Text.format(self, value)
+            if len(text) == (27 if value.microsecond else 20) and text[10] == "T":
+                return text[:-1] + "+00:00"
         if zone is None or zone is UTC:
             text = value.isoformat()
         elif type(zone) is timezone:
