@@ -36,8 +36,8 @@ from ._conversion._converter import SCALARS, Walk, checked_scalar
 from ._conversion._pydantic import FORBIDDEN, UNSET
 from ._conversion._records import Dataclass
 from ._conversion._scalars import Flags, Primitive, Text
-from ._finished import can_hold, digest_default, finished_default
-from ._instances import managed_fields, read_details, rebuild
+from ._finished import can_hold, finished_default
+from ._instances import managed_fields, plain_setter, read_details, rebuild
 from ._typed import CHOSEN, ITEMS, LEAF, PAIRS, RECORD
 from ._values import LIST, SORTED, TUPLE, SortedDict, StateDict
 
@@ -47,7 +47,7 @@ UNLIMITED: Final = 1 << 59
 _NESTING_MAX: Final = 12
 """Keeps values far below the depth limits, and ends recursive annotations."""
 
-_NO_WALK: Final = Walk(0, 0)
+NO_WALK: Final = Walk(0, 0)
 """For the converters of leaves, which do not use it."""
 
 _SERIALIZABLE: Final = (
@@ -58,7 +58,7 @@ _SERIALIZABLE: Final = (
 """`Any`, as the members of a union."""
 
 
-class _UnusualError(Exception):
+class UnusualError(Exception):
     """A value needs the slow path."""
 
 
@@ -77,11 +77,12 @@ class Codec(NamedTuple):
     """The same for its packed values; see `_head`."""
 
 
-def _give_up(*_: Any) -> NoReturn:
-    raise _UnusualError
+def give_up(*_: Any) -> NoReturn:
+    """Leave any value to the slow path."""
+    raise UnusualError
 
 
-UNUSUAL: Final = Codec(_give_up, _give_up, _give_up)
+UNUSUAL: Final = Codec(give_up, give_up, give_up)
 
 
 class Compiler:
@@ -141,7 +142,7 @@ class Compiler:
         converters = {name: field.converter for name, field in record.fields.items()}
         if isinstance(record, Instance):
             if managed_fields(record) or FORBIDDEN.name in [c.name for c in converters.values()]:
-                raise _UnusualError
+                raise UnusualError
             if record.has_validators:
                 self.has_validators = True
         return {name: self.compile(place_of(each), depth) for name, each in converters.items()}
@@ -150,7 +151,7 @@ class Compiler:
 def _share(items_max: int, count: int) -> int:
     """Divide the limit of a container evenly among its items, which needs no shared counter."""
     if count > items_max:
-        raise _UnusualError
+        raise UnusualError
     return items_max // (count or 1) - 1
 
 
@@ -196,20 +197,20 @@ def _head(packed: Any) -> Any:
 
 def _leaf(leaf: Text | Flags, label: str, is_digest: bool) -> Codec:
     kind, (form,) = leaf.kind, leaf.forms
-    encode: Callable[[Any], Any] = partial(leaf.encode, depth=0, walk=_NO_WALK)
-    decode: Callable[[Any], Any] = partial(leaf.decode, depth=0, walk=_NO_WALK)
+    encode: Callable[[Any], Any] = partial(leaf.encode, depth=0, walk=NO_WALK)
+    decode: Callable[[Any], Any] = partial(leaf.decode, depth=0, walk=NO_WALK)
     if isinstance(leaf, Text):
         encode, decode = leaf.format, leaf.parse
 
     def pack(value: Any, _items_max: int) -> Any:
         if type(value) is not kind:
-            raise _UnusualError
+            raise UnusualError
         return [LEAF, encode(value)] if is_digest else [LEAF, label, encode(value)]
 
     def unpack(packed: Any, _items_max: int = 0) -> Any:
         tag, name, plain = packed
         if type(packed) is not list or tag != LEAF or name != label or type(plain) is not form:
-            raise _UnusualError
+            raise UnusualError
         return decode(plain)
 
     def check(packed: Any, _items_max: int) -> None:
@@ -237,13 +238,13 @@ def _choice(choice: Choice, prefix: str, is_digest: bool) -> Codec:
         if type(value) not in SCALARS:
             return forms[id(value)].copy()
         if (type(value), value) not in literals:
-            raise _UnusualError
+            raise UnusualError
         return value
 
     def unpack(packed: Any) -> Any:
         tag, label, plain = packed
         if type(packed) is not list or tag != LEAF:
-            raise _UnusualError
+            raise UnusualError
         return members[label, type(plain), plain]
 
     def check(packed: Any, _items_max: int) -> Any:
@@ -259,7 +260,7 @@ def _choice(choice: Choice, prefix: str, is_digest: bool) -> Codec:
 def _after(head: list[Any], packed: Any) -> list[Any]:
     """Return the items of a packed container that has to start with `head`."""
     if type(packed) is not list or packed[: len(head)] != head:
-        raise _UnusualError
+        raise UnusualError
     return packed[len(head) :]
 
 
@@ -283,13 +284,13 @@ def _sequence(converter: Items, item: Codec) -> Codec:
 
     def unpack(packed: Any) -> Any:
         if type(packed) is not list or packed[0] not in (LIST, TUPLE):
-            raise _UnusualError
+            raise UnusualError
         items = _unpack_all(item.unpack, packed[1:])
         return items if packed[0] == LIST else tuple(items)
 
     def check(packed: Any, items_max: int) -> None:
         if type(packed) is not list or packed[0] not in heads:
-            raise _UnusualError
+            raise UnusualError
         _check_all(item.check, packed[1:], items_max)
 
     return Codec(pack, unpack, check, converter.kinds, heads)
@@ -302,7 +303,7 @@ def _collection(converter: Items, item: Codec) -> Codec:
 
     def pack(value: Any, items_max: int) -> Any:
         if type(value) is not kind or (kind is deque and value.maxlen is not None):
-            raise _UnusualError
+            raise UnusualError
         share = _share(items_max, len(value))
         items = [pack_item(each, share) for each in value]
         return head + (items if kind is deque else sorted(items, key=repr))
@@ -321,7 +322,7 @@ def _collection(converter: Items, item: Codec) -> Codec:
 def _fixed_tuple(parts: list[Codec]) -> Codec:
     def pack(value: Any, items_max: int) -> Any:
         if type(value) is not tuple:
-            raise _UnusualError
+            raise UnusualError
         share = _share(items_max, len(parts))
         return [TUPLE, *[part.pack(each, share) for part, each in zip(parts, value, strict=True)]]
 
@@ -355,12 +356,12 @@ def _mapping(converter: Entries, key: Codec, item: Codec, is_digest: bool) -> Co
                 each[-1] if type(each) is list and each[0] == LEAF else each for each in packed
             }
             if len(plain) != len(packed):
-                raise _UnusualError
+                raise UnusualError
         return packed
 
     def pack(value: Any, items_max: int) -> Any:
         if not (is_dict := type(value) in dicts) and type(value) is not kind:
-            raise _UnusualError
+            raise UnusualError
         share = _share(items_max, len(value))
         if is_dict and (has_scalar_keys or SCALARS.issuperset(map(type, value))):
             return {pack_key(name, 0): pack_item(each, share) for name, each in value.items()}
@@ -389,9 +390,9 @@ def _mapping(converter: Entries, key: Codec, item: Codec, is_digest: bool) -> Co
         # Only the keys themselves show whether they can be hashed, and which are equal.
         keys = _unpack_all(key.unpack, flat[::2])
         if 2 * len(pack_keys(set(keys), items_max)) != len(flat):
-            raise _UnusualError
+            raise UnusualError
         if is_sorted and keys and not _are_sorted(keys):
-            raise _UnusualError
+            raise UnusualError
 
     return Codec(pack, unpack, check, {kind, *dicts}, [dict, head[0]])
 
@@ -410,9 +411,9 @@ def _typed_keys(record: TypedKeys, parts: Callable[[], dict[str, Codec]]) -> Cod
 
     def share_of(value: Any, items_max: int) -> int:
         if type(value) is not dict or not value or not _are_names([*value]):
-            raise _UnusualError
+            raise UnusualError
         if not value.keys() >= required():
-            raise _UnusualError
+            raise UnusualError
         return _share(items_max, len(value))
 
     def pack(value: Any, items_max: int) -> Any:
@@ -445,10 +446,10 @@ def _record(
 
     def check(packed: Any, items_max: int) -> None:
         if type(packed) is not list or packed[0] != RECORD or packed[1] != label:
-            raise _UnusualError
+            raise UnusualError
         given, (checks, is_transparent) = packed[2], plan()
         if len(given) != len(checks):
-            raise _UnusualError
+            raise UnusualError
         if len(packed) > 3:
             _unpack_details(record, *packed[3:])
         share = _share(items_max, len(given))
@@ -487,7 +488,7 @@ def _record_packer(
     def plan() -> tuple[list[Any], list[Any], bool]:
         packers = [(name, part.pack) for name, part in parts().items()]
         defaults = [
-            (name, *(digest_default if is_digest else finished_default)(field))
+            (name, *finished_default(field, is_digest=is_digest))
             for name, field in record.fields.items()
             if field.default is not None
         ]
@@ -495,14 +496,14 @@ def _record_packer(
 
     def pack(value: Any, items_max: int) -> Any:
         if type(value) is not kind:
-            raise _UnusualError
+            raise UnusualError
         packers, defaults, has_only_dict = plan()
         share, fields, details = _share(items_max, len(packers)), {}, None
         is_bare = has_only_dict and len(value.__dict__) == len(packers)
         if not is_bare and not is_digest:
             details = read_details(record, value) if is_model else record.other_attributes(value)
             if details and not (is_model and details.keys() == {UNSET}):
-                raise _UnusualError
+                raise UnusualError
         if is_bare or is_model:  # `getattr` warns for a model's deprecated field
             attributes = value.__dict__
             for name, pack_field in packers:
@@ -529,8 +530,7 @@ def _record_unpacker(
     record: Instance, label: str, parts: Callable[[], dict[str, Codec]]
 ) -> Callable[[Any], Any]:
     kind, is_dataclass, new = record.kind, type(record) is Dataclass, object.__new__
-    # `setattr` is several times faster.
-    assign: Any = setattr if kind.__setattr__ is object.__setattr__ else object.__setattr__
+    assign = plain_setter(kind)
 
     @cache
     def plan() -> dict[str, Any]:
@@ -538,10 +538,10 @@ def _record_unpacker(
 
     def unpack(packed: Any) -> Any:
         if type(packed) is not list or packed[0] != RECORD or packed[1] != label:
-            raise _UnusualError
+            raise UnusualError
         given, unpackers = packed[2], plan()
         if len(given) != len(unpackers):
-            raise _UnusualError
+            raise UnusualError
         details = _unpack_details(record, *packed[3:]) if len(packed) > 3 else None
         if is_dataclass:
             value = new(kind)
@@ -567,7 +567,7 @@ def _unpack_details(record: Instance, at_default: Any, *rest: Any) -> dict[str, 
         unset = _after([LIST], details[UNSET])
         if isinstance(record, Model) and len(details) == 1 and _are_names(unset):
             return {UNSET: unset}
-    raise _UnusualError
+    raise UnusualError
 
 
 def _are_names(names: Any) -> bool:

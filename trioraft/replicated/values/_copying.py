@@ -19,18 +19,19 @@ from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
 from operator import getitem, is_
-from typing import Any, Final, NoReturn, TypeAlias
+from typing import Any, Final, TypeAlias
 from uuid import UUID
 
 from ._annotated import Place, attribute_converter, place_of
+from ._codecs import NO_WALK, UnusualError, give_up
 from ._conversion import ANYTHING, Choice, FixedTuple, Instance, Model, TypedKeys
-from ._conversion._converter import Walk, checked_scalar
+from ._conversion._converter import checked_scalar
 from ._conversion._pydantic import UNSET
 from ._conversion._records import Dataclass
 from ._conversion._scalars import Flags, Text
 from ._finished import finished_default
 from ._freezing import IMMUTABLE, Copier, nature_of
-from ._instances import managed_fields, read_details, rebuild
+from ._instances import managed_fields, plain_setter, read_details, rebuild
 from ._limits import STORED_DEPTH_MAX
 from ._values import UNCHANGING, SortedDict
 
@@ -49,20 +50,13 @@ _CLASSES_MAX: Final = 1024
 _SHORT: Final = 16
 """Up to this many items, a loop is faster than a scan of their types."""
 
-_NO_WALK: Final = Walk(0, 0)
-"""For the converters of leaves, which do not use it."""
-
 _Step: TypeAlias = Callable[[Any, set[int], int], Any]
 """Copies a value of one class, given the ids of the mutable values so far, and the depth that is
 left. Any exception means that the slow path has to decide.
 """
 
 
-class _UnusualError(Exception):
-    """A value needs the slow path."""
-
-
-class _TypedError(_UnusualError):
+class _TypedError(UnusualError):
     """A value is not serializable, so it needs an annotation."""
 
 
@@ -169,7 +163,7 @@ class _Steps(dict[type, _Step | None]):
             if record.kind is kind:
                 for field in record.fields.values():
                     finished_default(field)  # if this raises, so does packing
-                return _record(record, self) if tags.count(record.tag) == 1 else _give_up
+                return _record(record, self) if tags.count(record.tag) == 1 else give_up
         return _leaf(kind, self.place)
 
     def at(self, place: Place) -> _Steps:
@@ -215,7 +209,7 @@ class _Unchecked(_Steps):
         if _is_constant(kind):
             return None
         converter, _ = nature_of(kind)
-        return _record(converter, self) if isinstance(converter, Instance) else _give_up
+        return _record(converter, self) if isinstance(converter, Instance) else give_up
 
     def at(self, place: Place) -> _Steps:
         return self
@@ -230,10 +224,6 @@ _UNCHECKED: Final = _Unchecked(place_of())
 # --- values without parts -------------------------------------------------------------------------
 
 
-def _give_up(*_: Any) -> NoReturn:
-    raise _UnusualError
-
-
 def _check_int(value: int, _seen: set[int], _depth: int) -> Any:
     return value if value.bit_length() < 64 else checked_scalar(value)
 
@@ -243,7 +233,7 @@ def _check_str(value: str, _seen: set[int], _depth: int) -> Any:
 
 
 def _check_uuid(value: UUID, _seen: set[int], _depth: int) -> Any:
-    return value if type(value.int) is int else _give_up()  # its constructor takes any number
+    return value if type(value.int) is int else give_up()  # its constructor takes any number
 
 
 def _is_constant(kind: type) -> bool:
@@ -258,13 +248,13 @@ def _leaf(kind: type, place: Place) -> _Step | None:
     # Packing would offer the value to any other leaf too, which may run the user's code.
     leaves = [each for each in place.leaves if isinstance(each, Text | Choice | Flags)]
     if len(leaves) < len(place.leaves) or not _is_constant(kind):
-        return _give_up
+        return give_up
     if issubclass(kind, Enum) and len(leaves) == 1:
         found = leaves  # it may be a `Literal`, which has another name
     else:
         found = [each for each in leaves if each.name == kind.__name__]
     if not found or getattr(found[0], "kind", kind) is not kind:
-        return _give_up
+        return give_up
     is_text, encode = isinstance(found[0], Text), found[0].encode
     if is_text and kind in (UUID, Decimal, date):
         return _check_uuid if kind is UUID else None
@@ -272,7 +262,7 @@ def _leaf(kind: type, place: Place) -> _Step | None:
 
     def check(value: Any, _seen: set[int], _depth: int) -> Any:
         if not (has_zone and (value.tzinfo is None or value.tzinfo is UTC)):
-            encode(value, 0, _NO_WALK)
+            encode(value, 0, NO_WALK)
         return value
 
     return check
@@ -284,14 +274,14 @@ def _leaf(kind: type, place: Place) -> _Step | None:
 def _visit(value: Any, seen: set[int]) -> None:
     """Give up at the first alias, before it can multiply the work. Hot steps inline it."""
     if (identity := id(value)) in seen:
-        raise _UnusualError
+        raise UnusualError
     seen.add(identity)
 
 
 def _copy_all(items: Collection[Any], steps: _Steps, seen: set[int], depth: int) -> Any:
     """Return a list of copies, or `items` itself if none of them has a mutable part."""
     if depth < _DEPTH_MIN:
-        raise _UnusualError
+        raise UnusualError
     if len(items) > _SHORT and _pass_a_scan(items, steps):
         return items
     twins, is_same = [], True
@@ -315,7 +305,7 @@ def _pass_a_scan(items: Collection[Any], steps: _Steps) -> bool:
 def _copy_each(items: Collection[Any], steps: list[_Steps], seen: set[int], depth: int) -> Any:
     """Like `_copy_all`, with steps for each position."""
     if depth < _DEPTH_MIN:
-        raise _UnusualError
+        raise UnusualError
     twins = [
         item if (step := each[type(item)]) is None else step(item, seen, depth)
         for item, each in zip(items, steps, strict=True)
@@ -327,12 +317,12 @@ def _collection(kind: type, steps: _Steps) -> _Step:
     place, is_mutable = steps.place, kind not in (tuple, frozenset)
     if lengths := [len(each.items) for each in place.members if isinstance(each, FixedTuple)]:
         positions = [steps.at(place.item(index)) for index in range(max(lengths))]
-        return _fixed_tuple(positions) if kind is tuple else _give_up
+        return _fixed_tuple(positions) if kind is tuple else give_up
     of_items, is_set = steps.at(place.item(0)), kind in (set, frozenset)
 
     def copy_list(value: list[Any], seen: set[int], depth: int) -> Any:
         if (identity := id(value)) in seen:
-            raise _UnusualError
+            raise UnusualError
         seen.add(identity)
         if not value:
             return []
@@ -344,7 +334,7 @@ def _collection(kind: type, steps: _Steps) -> _Step:
             _visit(value, seen)
         twins = _copy_all(value, of_items, seen, depth - 1)
         if (is_set and twins is not value) or (kind is deque and value.maxlen is not None):
-            raise _UnusualError
+            raise UnusualError
         return kind(twins)  # a tuple or frozenset of itself is itself
 
     return copy_list if kind is list else copy
@@ -363,7 +353,7 @@ def _mapping(kind: type, steps: _Steps) -> _Step:
     def copy(value: Any, seen: set[int], depth: int) -> Any:
         _visit(value, seen)
         if _copy_all(value, of_keys, seen, depth - 1) is not value:
-            raise _UnusualError
+            raise UnusualError
         items = value.values()
         if of_values is None:
             twins = _copy_each(items, [*map(steps.of_value, value)], seen, depth - 1)
@@ -381,7 +371,7 @@ def _mapping(kind: type, steps: _Steps) -> _Step:
 def _sorted_dict(_kind: type, steps: _Steps) -> _Step:
     of_keys, of_values = steps.read_entries()
     if of_values is None:
-        return _give_up
+        return give_up
 
     def copy(value: SortedDict[Any, Any], seen: set[int], depth: int) -> Any:
         _visit(value, seen)
@@ -389,7 +379,7 @@ def _sorted_dict(_kind: type, steps: _Steps) -> _Step:
         if steps is _UNCHECKED:
             return value._copy_with(lambda old: _copy_all(old, steps, seen, depth), (False, depth))
         if _copy_all(value, of_keys, seen, depth) is not value:
-            raise _UnusualError
+            raise UnusualError
         # `_copy_with` skips the leaves that need no copy, but those still need the check.
         items = [*value._stored_values()]
         if (twins := _copy_all(items, of_values, seen, depth)) is items:
@@ -421,14 +411,14 @@ def _record(record: Instance, steps: _Steps) -> _Step:
         or inspect.isfunction(kind.__getattribute__)
         or (is_model and kind.__private_attributes__)
     ):
-        return _give_up
+        return give_up
     parts = [(name, steps.at(place_of(field.converter))) for name, field in record.fields.items()]
-    assign: Any = setattr if kind.__setattr__ is object.__setattr__ else object.__setattr__
+    assign = plain_setter(kind)
     read: Any = getitem if is_model else getattr  # `getattr` warns of a model's deprecated field
 
     def copy_mutable_dataclass(value: Any, seen: set[int], depth: int) -> Any:
         if (identity := id(value)) in seen or depth < _DEPTH_MIN or record.other_attributes(value):
-            raise _UnusualError
+            raise UnusualError
         seen.add(identity)
         twin = object.__new__(kind)
         for name, of_field in parts:
@@ -439,7 +429,7 @@ def _record(record: Instance, steps: _Steps) -> _Step:
     def copy(value: Any, seen: set[int], depth: int) -> Any:
         details = read_details(record, value) if is_model else record.other_attributes(value)
         if depth < _DEPTH_MIN or (details and not (is_model and details.keys() == {UNSET})):
-            raise _UnusualError
+            raise UnusualError
         if is_mutable:
             _visit(value, seen)
         source, fields, is_same = value.__dict__ if is_model else value, {}, not is_mutable

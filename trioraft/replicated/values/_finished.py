@@ -46,9 +46,10 @@ def pack_finished(
     return packed
 
 
-def finished_default(field: Field) -> tuple[Any, str]:
-    """Return the `packed_default` of a field in a finished value."""
-    return packed_default(field, _FinishedPacker, False, False)
+def finished_default(field: Field, *, is_digest: bool = False) -> tuple[Any, str]:
+    """Return the `packed_default` of a field in a finished value, or in a digest."""
+    kind = _DigestPacker if is_digest else _FinishedPacker
+    return packed_default(field, kind, False, is_digest, False)
 
 
 def check_aliases(value: Any, converter: Converter, path: str, origin: Origin) -> None:
@@ -80,11 +81,6 @@ def state_packer(level: int, *, is_digest: bool) -> Packer:
     """Return the packer for the attributes of an object."""
     kind = _DigestPacker if is_digest else _StatePacker if level >= FINISHED_LEVEL else Packer
     return kind(STORED_DEPTH_MAX, is_digest=is_digest, is_state=True, level=level)
-
-
-def digest_default(field: Field) -> tuple[Any, str]:
-    """Return the `packed_default` of a field in a digest."""
-    return packed_default(field, _DigestPacker, False, True, False)
 
 
 def unpack_state(packed: Any, converter: Converter, path: str) -> Any:

@@ -90,6 +90,11 @@ def rebuild(record: Instance, fields: dict[str, Any], details: dict[str, Any]) -
     return value
 
 
+def plain_setter(kind: Any) -> Callable[[Any, str, Any], None]:
+    """Return `object.__setattr__`, or the much faster `setattr` if that does the same."""
+    return setattr if kind.__setattr__ is object.__setattr__ else object.__setattr__
+
+
 def rebuild_plain(
     record: Instance, plain: dict[Any, Any], derived: dict[str, Any], depth: int, walk: Walk
 ) -> Any:

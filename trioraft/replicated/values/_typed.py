@@ -32,6 +32,7 @@ from ..._features import FINISHED_LEVEL
 from ._annotated import Place, place_of
 from ._conversion import (
     ANYTHING,
+    BELOW_LEVEL_6,
     NUMPY,
     SECRETS,
     Choice,
@@ -45,7 +46,6 @@ from ._conversion import (
     without_numpy,
 )
 from ._conversion._converter import Walk, show
-from ._conversion._records import BELOW_LEVEL_6
 from ._instances import construct, note_missing, read_details, read_fields, rebuild
 from ._limits import STORED_DEPTH_MAX
 from ._values import LIST, SORTED, TUPLE, SortedDict, StateDict, is_scalar, pack, unpack
@@ -295,7 +295,7 @@ def detail_converter(record: Instance, name: str) -> Converter:
 
 @lru_cache(maxsize=4096)
 def packed_default(
-    field: Field, kind: Any, is_argument: bool, is_digest: bool, stores_caches: bool = False
+    field: Field, kind: Any, is_argument: bool, is_digest: bool, stores_caches: bool
 ) -> tuple[Any, str]:
     """Return the default of a field as a class of `Packer` packs it, and the `repr` of that."""
     packer = kind(STORED_DEPTH_MAX, is_argument=is_argument, is_digest=is_digest, level=0)
