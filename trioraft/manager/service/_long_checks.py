@@ -33,13 +33,7 @@ class WalkNeeded(Exception):  # not an error
 
 class WalkFunction(Protocol):
     def __call__(
-        self,
-        function: Callable[..., T],
-        machine: Replicated,
-        data: bytes,
-        /,
-        *rest: Any,
-        **options: Any,
+        self, function: Callable[..., T], machine: Replicated, data: bytes, /, *rest: Any
     ) -> T:
         """Call a function that walks an encoded call, or raise `WalkNeeded` if that takes long."""
 
@@ -54,11 +48,11 @@ def _is_long(call: bytes) -> bool:
 
 
 def _walk_if_short(
-    function: Callable[..., T], machine: Replicated, data: bytes, /, *rest: Any, **options: Any
+    function: Callable[..., T], machine: Replicated, data: bytes, /, *rest: Any
 ) -> T:
     if len(data) > LONG_BYTES and _is_long(data):
-        raise WalkNeeded(partial(function, machine, data, *rest, **options))
-    return function(machine, data, *rest, **options)
+        raise WalkNeeded(partial(function, machine, data, *rest))
+    return function(machine, data, *rest)
 
 
 class _LongWalks:
@@ -68,15 +62,9 @@ class _LongWalks:
         self._results: dict[tuple[object, int, bytes], Any] = {}
 
     def __call__(
-        self,
-        function: Callable[..., T],
-        machine: Replicated,
-        data: bytes,
-        /,
-        *rest: Any,
-        **options: Any,
+        self, function: Callable[..., T], machine: Replicated, data: bytes, /, *rest: Any
     ) -> T:
-        run, key = partial(function, machine, data, *rest, **options), (function, id(machine), data)
+        run, key = partial(function, machine, data, *rest), (function, id(machine), data)
         if not _is_long(data):
             return run()
         if key not in self._results:
