@@ -11,6 +11,7 @@ import trioraft
 from tests.support.replicated.batches import gather, running
 from trioraft import BusyError, ConfigError, WireError
 from trioraft.manager.service import _admitter
+from trioraft.objects import check_call
 from trioraft.replicated import UPGRADE, Call, CallCodec, _body, _fields, _methods, admit, calls_of
 
 
@@ -113,3 +114,24 @@ def test_a_batch_takes_no_operation():
     assert admit(Shop(), upgrade) == ("upgrade", upgrade)
     with pytest.raises(ConfigError, match="send it alone"):
         admit(Shop(), upgrade, is_batched=True)
+
+
+def test_check_call_runs_no_validator():
+    runs = []
+
+    @dataclass
+    class Line:
+        count: int
+
+        def __post_init__(self):
+            runs.append(self.count)
+
+    class Cart(trioraft.Replicated, strict=True):
+        @trioraft.command
+        def add(self, line: Line) -> None: ...
+
+    calls_of(cart := Cart()).state.fields = {"Line": ["count"]}
+    plain = CallCodec().encode(Call("add", 1, {"line": {"count": 2}}))
+    assert (check_call(cart, plain), runs) == (None, [])
+    admit(cart, plain)
+    assert runs == [2]

@@ -88,8 +88,9 @@ def admit(
 
 
 def check_call(machine: Replicated, command: bytes, announced: _Announced = dict) -> str | None:
-    """Return the first result of `admit`. `trioraft.objects` exports this name."""
-    return admit(machine, command, announced)[0]
+    """Return the first result of `admit`, without converting. `trioraft.objects` exports it."""
+    call = _CODEC.decode(command)
+    return _check(machine, call, call.name.startswith(PREFIX), announced)[1]
 
 
 def _check(
