@@ -107,7 +107,9 @@ TTL_LEVEL: Final = 5
 # --- level 6 --------------------------------------------------------------------------------------
 
 CACHES_LEVEL: Final = 6
-"""The cached properties of a slotted attrs class are neither evaluated nor stored."""
+"""The cached properties of a slotted attrs class are neither evaluated nor stored. Placeholders
+have no text, and the error about a shared value names its field.
+"""
 NAMED_ONLY_LEVEL: Final = 6
 """The group directory records the nodes that host only named groups."""
 STALLS_LEVEL: Final = 6

@@ -4,6 +4,9 @@ Those releases take the `cached_property` of a slotted attrs class for a derived
 evaluate it whenever they read the record, and copy and store its value. That decides whether a
 command succeeds and what it sees. So below the level, entries, views and restores run with
 `BELOW_LEVEL_6` set. Callers and queries never need it.
+
+The same flag keeps the older text of a placeholder (`_journaled`), and of the error about a shared
+value (`values._freezing`).
 """
 
 from __future__ import annotations
