@@ -16,7 +16,7 @@ from trioraft.bridge._remote import _lives_in_loop
 from trioraft.group import Postponed
 from trioraft.objects import Map
 from trioraft.replicated import Call, calls_of
-from trioraft.replicated.values import FINISHED, LIST, Copier
+from trioraft.replicated.values import FINISHED, LIST, Copier, SortedDict
 from trioraft.replicated.values._typed import RECORD
 from trioraft.wire import decode_value
 
@@ -142,6 +142,35 @@ async def test_replicas_keep_stored_values_until_level_6_and_then_all_drop_them(
     assert (shop.cart.mean, twin.cart.mean, restored(shop).cart.mean) == (3, 3, 3)
     (behind := at(5, kind)).restore(through_bytes(late_view))
     assert behind.cart.mean == 2
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize("mapping", [dict, SortedDict])
+def test_a_frozen_record_drops_its_stored_value_too(mapping, strict):
+    @attrs.frozen
+    class Price:
+        net: int
+
+        @cached_property
+        def gross(self):
+            return 2 * self.net
+
+    class Prices(Replicated, strict=strict):
+        prices: mapping[str, Price]
+
+        def __init__(self):
+            self.prices = mapping()
+
+        @command
+        def put(self, price: Price):
+            self.prices["tea"] = price
+
+    shop = at(5, Prices)
+    apply(shop, "put", price=[FINISHED, [RECORD, "Price", {"net": 4}, [], {"gross": 9}]])
+    late_view = shop.snapshot()
+    shop._trioraft_set_level(6)
+    (behind := at(5, Prices)).restore(through_bytes(late_view))
+    assert [each.prices["tea"].gross for each in (shop, restored(shop), behind)] == [8, 8, 9]
 
 
 @pytest.mark.parametrize(("level", "mean"), [(5, 9), (6, 4)])

@@ -49,10 +49,12 @@ def drop_caches(machine: Replicated) -> None:
     replica that restores a later snapshot would compute others.
     """
     machine._trioraft.has_stored_caches = False
-    if _may_have_caches(machine):
+    if names := _attributes_with_caches(machine):
         with suppress(WireError):  # such a state has no snapshots
             copies = freeze_attributes(read_attributes(machine), "", Copier.for_trial())
-            write_attributes(machine, copies)
+            # A copy shares its frozen records with the original, so rebuild them as a restore does.
+            packed = pack_attributes({name: copies[name] for name in names}, type(machine))
+            write_attributes(machine, copies | unpack_attributes(packed, type(machine)))
 
 
 def _storing(code: Callable[..., T], *args: Any) -> T:
@@ -69,7 +71,7 @@ def _storing(code: Callable[..., T], *args: Any) -> T:
 
 def _fill_initial(machine: Replicated) -> None:
     """Evaluate the properties in the initial state, as earlier releases do after `__init__`."""
-    if _may_have_caches(machine):
+    if _attributes_with_caches(machine):
         kind, replica = type(machine), machine._trioraft.replica
         # If a property fails, those releases cannot host the class, so there is nothing to match.
         with suppress(Exception):
@@ -77,9 +79,10 @@ def _fill_initial(machine: Replicated) -> None:
             replica.initial = pack_attributes(unpack_attributes(replica.initial, kind), kind)
 
 
-def _may_have_caches(machine: Replicated) -> bool:
-    return machine._trioraft_saves_attributes() and any(
-        isinstance(each, Instance) and each.cached_slots
-        for name in read_attributes(machine)
+def _attributes_with_caches(machine: Replicated) -> set[str]:
+    return {
+        name
+        for name in (read_attributes(machine) if machine._trioraft_saves_attributes() else ())
         for each in attribute_converter(type(machine), name).reachable()
-    )
+        if isinstance(each, Instance) and each.cached_slots
+    }
