@@ -3,11 +3,13 @@
 import copy
 import dataclasses
 import json
+from contextlib import suppress
 from typing import Any
 
 import attrs
 import msgspec
 import pydantic
+import pydantic_core
 import pytest
 
 from tests.support.replicated.kit import OneLog
@@ -70,6 +72,7 @@ def dump(items):
         lambda items: msgspec.to_builtins(items, enc_hook=repr),
         lambda items: copy.deepcopy(dump(items)),
         lambda items: Event(payload=dump(items)),
+        lambda items: pydantic_core.to_json(items, serialize_unknown=True).decode(),
         dump,
     ],
 )
@@ -78,6 +81,16 @@ async def test_a_placeholder_is_never_stored(body):
     with pytest.raises(CommandFailedError, match=r"pass dict\(self.x\)"):
         await store.add()
     assert store.items == {"a": ["tea"]}
+
+
+async def test_a_text_that_is_not_stored_fails_no_command():
+    def log(items):
+        with suppress(TypeError):  # as a log handler does
+            str(dump(items))
+        return "done"
+
+    await (store := store_of(["tea"], log, 6)).add()
+    assert store.items["b"] == "done"
 
 
 async def test_a_placeholder_has_a_text_in_an_entry_of_level_5():

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 from .._errors import WireError
 from ..group import Postponed, is_large
 from ..wire import encode_value
-from ._journaled import Changes, has_constant_keys
+from ._journaled import TEXT_WANTED, Changes, check_unmasked, has_constant_keys
 from ._state import pack_attributes, read_attributes, write_attributes
 from .values import (
     IMMUTABLE,
@@ -106,6 +106,7 @@ class Journal:
         if not is_trial:
             self._before = self._stored.copy()
         self._thread = threading.get_ident()
+        TEXT_WANTED.discard(self._thread)
         try:
             begun = perf_counter()
             result = body.run(machine, arguments)
@@ -129,8 +130,12 @@ class Journal:
             return False
         if calls.state.exchange is not None and calls.state.exchange.applying:
             return False
+        return is_large([self._touched()])
+
+    def _touched(self) -> list[Any]:
+        """Return the values that the running body may have changed."""
         thread, self._thread = self._thread, 0  # or reading the attributes would use them all
-        attributes, self._thread = read_attributes(machine), thread
+        attributes, self._thread = read_attributes(self._machine), thread
         touched = [
             value
             for name, value in attributes.items()
@@ -138,11 +143,11 @@ class Journal:
         ]
         with self.paused():
             for each in self._open:
-                # NB: only a slow replica gets here, so nothing may raise. A mutable key may not be
+                # NB: only some replicas get here, so nothing may raise. A mutable key may not be
                 # found again, and `settle` copies its whole dict anyway.
                 is_whole = each.backup is not None
                 touched += [each.items] if is_whole else map(each.items.get, each.fresh)
-        return is_large([touched])
+        return touched
 
     def use(self, name: str, value: Any) -> Any:
         """Return what the caller gets for an attribute whose stored value is `value`."""
@@ -201,6 +206,8 @@ class Journal:
         """
         if not self._thread:
             return
+        if self._thread in TEXT_WANTED:
+            check_unmasked(self._touched())
         unused = self._stored
         self._stop()
         copier, kind = Copier(is_exact=True, rejects_aliases=True), type(self._machine)

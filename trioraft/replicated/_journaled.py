@@ -29,6 +29,11 @@ from .values import (
 
 _ABSENT: Final = object()
 
+TEXT_WANTED: Final[set[int]] = set()
+"""The threads whose commands have asked for the text of `_MASKED`. That alone must not fail one,
+because a log record may do so on only some replicas.
+"""
+
 
 def _reject_use(masked: object, *_: Any) -> NoReturn:
     raise TypeError(f"cannot use a {type(masked).__name__}")
@@ -36,7 +41,16 @@ def _reject_use(masked: object, *_: Any) -> NoReturn:
 
 def _reject_repr(masked: object) -> str:
     """Serializers pass on a value that they do not know, and its text could end up in the state."""
-    return object.__repr__(masked) if BELOW_LEVEL_6.get() else _reject_use(masked)
+    if BELOW_LEVEL_6.get():
+        return object.__repr__(masked)
+    TEXT_WANTED.add(threading.get_ident())
+    _reject_use(masked)
+
+
+def check_unmasked(values: list[Any]) -> None:
+    """Reject the name of the placeholder's class, which pydantic writes if `str` fails."""
+    if type(_MASKED).__name__ in repr(values):
+        _reject_use(_MASKED)
 
 
 # Python and libraries report the name of a class that they reject, so the name is the advice.
