@@ -11,11 +11,12 @@ import pydantic
 import pytest
 
 from tests.support.replicated.kit import OneLog, through_bytes
-from trioraft import ApplyContext, CommandFailedError, Replicated, command, query
+from trioraft import ApplyContext, Replicated, WireError, command, query
 from trioraft.bridge._remote import _lives_in_loop
 from trioraft.group import Postponed
 from trioraft.objects import Map
 from trioraft.replicated import Call, calls_of
+from trioraft.replicated._converting import convert_call
 from trioraft.replicated.values import FINISHED, LIST, Copier, SortedDict
 from trioraft.replicated.values._typed import RECORD
 from trioraft.wire import decode_value
@@ -122,10 +123,27 @@ def apply(machine, name, **arguments):
     return machine.apply(Call(name, 1, arguments), ApplyContext(7, 1, 1, 1, 0.0))
 
 
+async def test_below_level_6_the_entry_has_the_value_so_that_a_snapshot_changes_nothing():
+    OneLog(one := at(5, Shop), other := at(5, Shop))
+    await one.put(Cart([4]))
+    list(other.snapshot())
+    await one.add(100)
+    assert (one.cart.mean, other.cart.mean) == (4, 4)
+
+
+@pytest.mark.parametrize("level", [5, 6])
+def test_a_node_that_converts_a_plain_form_adds_the_value_below_level_6(level):
+    call = Call("put", 1, {"cart": {"prices": [LIST, 4]}})
+    converted = convert_call(at(level, StrictShop), call, level)
+    assert ("mean" in repr(converted.arguments)) == (level == 5)
+
+
 async def test_a_property_that_raises_fails_a_command_only_below_level_6():
     OneLog(shop := at(5, StrictShop))
-    with pytest.raises(CommandFailedError, match="ZeroDivisionError"):
+    with pytest.raises(WireError, match="ZeroDivisionError"):
         await shop.put(Cart([]))
+    await shop.put(Cart([1]))  # makes the group strict
+    assert b"ZeroDivisionError" in apply(shop, "put", **Shop.put.body.pack((Cart([]),), {}))
     shop._trioraft_set_level(6)
     await shop.put(Cart([]))
     assert shop.cart == Cart([])

@@ -17,7 +17,7 @@ from .._errors import (
     explain,
     repr_of,
 )
-from .._features import FINISHED_LEVEL, TYPED_LEVEL
+from .._features import CACHES_LEVEL, FINISHED_LEVEL, TYPED_LEVEL
 from .._platform import signature_of
 from ..wire import encode_value
 from ._constraints import constraints_of
@@ -27,6 +27,7 @@ from ._results import (
 from .values import (
     ANYTHING,
     ARGUMENT,
+    BELOW_LEVEL_6,
     DEPTH_MAX,
     FINISHED,
     UNCHANGING,
@@ -39,6 +40,7 @@ from .values import (
     check_type,
     conform,
     conforming_types,
+    has_caches,
     is_finished,
     is_packed_exactly,
     is_typed,
@@ -300,6 +302,34 @@ class Body:
         default = self._defaults.get(name, inspect.Parameter.empty)
         return type(value) is type(default) and (value is default or bool(value == default))
 
+    def fit_level(self, arguments: dict[str, Any], level: int) -> bool:
+        """Whether `for_level` would leave these arguments as they are."""
+        return level >= CACHES_LEVEL or (
+            level >= FINISHED_LEVEL and not self._with_caches(arguments)
+        )
+
+    def _with_caches(self, arguments: dict[str, Any]) -> list[str]:
+        return [
+            name
+            for name, packed in arguments.items()
+            if is_finished(packed) and has_caches(self.annotations.converter(name))
+        ]
+
+    def _fill(self, name: str, packed: Any) -> Any:
+        """Pack an argument again, which evaluates its cached properties; see `_caches`."""
+        token = BELOW_LEVEL_6.set(True)
+        try:
+            return self.pack_one(name, self._unpack_foreign(name, packed, "state"))
+        except (WireError, MismatchError):
+            raise
+        except Exception as error:
+            raise WireError(
+                f"{self.name}(): {name}: {explain(error)}. Below feature level {CACHES_LEVEL},"
+                " cached properties are evaluated and stored: upgrade trioraft on all members"
+            ) from error
+        finally:
+            BELOW_LEVEL_6.reset(token)
+
     def for_level(self, arguments: dict[str, Any], level: int) -> dict[str, Any]:
         """Return packed arguments as a group at a feature level can decode them.
 
@@ -307,8 +337,11 @@ class Body:
             WireError: a value has to go through its constructor there, and would not survive that.
             MismatchError: a value was packed by other code, and does not fit the annotations.
         """
-        if level >= FINISHED_LEVEL:
+        if self.fit_level(arguments, level):
             return arguments
+        if level >= FINISHED_LEVEL:
+            names = self._with_caches(arguments)
+            return arguments | {each: self._fill(each, arguments[each]) for each in names}
         repacked = dict(arguments)
         for name, packed in arguments.items():
             is_new = is_typed(packed) and self.annotations.converter(name).has_external_types

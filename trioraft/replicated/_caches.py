@@ -3,7 +3,8 @@
 Those releases take the `cached_property` of a slotted attrs class for a derived attribute: they
 evaluate it whenever they read the record, and copy and store its value. That decides whether a
 command succeeds and what it sees. So below the level, entries, views and restores run with
-`BELOW_LEVEL_6` set. Callers and queries never need it.
+`BELOW_LEVEL_6` set. So does the packing of a command's arguments: a value that is not in the entry
+would be evaluated by each replica, at a different moment.
 
 The same flag keeps the older text of a placeholder (`_journaled`), and of the error about a shared
 value (`values._freezing`).
@@ -20,7 +21,13 @@ from .._errors import WireError
 from .._features import CACHES_LEVEL
 from ..group import Postponed
 from ._state import pack_attributes, read_attributes, unpack_attributes, write_attributes
-from .values import BELOW_LEVEL_6, Copier, Instance, attribute_converter, freeze_attributes
+from .values import (
+    BELOW_LEVEL_6,
+    Copier,
+    attribute_converter,
+    freeze_attributes,
+    has_caches,
+)
 
 if TYPE_CHECKING:
     from ._replicated import Replicated
@@ -58,6 +65,7 @@ def drop_caches(machine: Replicated) -> None:
 
 
 def _storing(code: Callable[..., T], *args: Any) -> T:
+    """Call code with `BELOW_LEVEL_6` set."""
     token = BELOW_LEVEL_6.set(True)
     try:
         return code(*args)
@@ -80,9 +88,5 @@ def _fill_initial(machine: Replicated) -> None:
 
 
 def _attributes_with_caches(machine: Replicated) -> set[str]:
-    return {
-        name
-        for name in (read_attributes(machine) if machine._trioraft_saves_attributes() else ())
-        for each in attribute_converter(type(machine), name).reachable()
-        if isinstance(each, Instance) and each.cached_slots
-    }
+    names = read_attributes(machine) if machine._trioraft_saves_attributes() else ()
+    return {name for name in names if has_caches(attribute_converter(type(machine), name))}

@@ -43,7 +43,11 @@ def convert_call(
     if not machine._trioraft.checks_arguments or (body := body_of(machine, call)) is None:
         return call
     arguments = body.convert_packed(call.arguments, level, exact)
-    return call if arguments is call.arguments else call._replace(arguments=arguments)
+    if arguments is call.arguments:
+        return call
+    if machine._trioraft.state.level >= FINISHED_LEVEL:
+        arguments = body.for_level(arguments, machine._trioraft.state.level)
+    return call._replace(arguments=arguments)
 
 
 def convert_question(machine: Replicated, question: Any) -> Any:

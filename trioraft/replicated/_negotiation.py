@@ -52,7 +52,7 @@ _LEVEL_INTERVAL: Final = 0.05
 """Seconds between two checks of a group's feature level."""
 
 _LEVEL_AGE_MAX: Final = 5.0
-"""Seconds after which a caller asks again whether a group has reached `FINISHED_LEVEL`."""
+"""Seconds after which a caller asks again whether a group has reached a higher level."""
 
 
 class Negotiator:
@@ -81,9 +81,9 @@ class Negotiator:
     async def admit(self, group: ObjectGroup, call: Call, method: Command[..., Any]) -> Call:
         """Return a command with typed arguments in a form that all replicas can decode."""
         name, own = method.body.name, fields_in_code(type(self._machine))
-        if self._state.level < FINISHED_LEVEL:
+        if not (body := method.bodies[call.version]).fit_level(call.arguments, self._state.level):
             await self._learn_level(group)
-            arguments = await self.for_level(group, method.bodies[call.version], call.arguments)
+            arguments = await self.for_level(group, body, call.arguments)
             call = await encode_if_large(call._replace(arguments=arguments))
         await self.check_fields(group, call.arguments, own, name)
         return call
@@ -134,7 +134,7 @@ class Negotiator:
 
         async def repack() -> dict[str, Any]:
             run = partial(body.for_level, arguments, self._state.level)
-            is_slow = self._state.level < FINISHED_LEVEL and are_large((), arguments)
+            is_slow = not body.fit_level(arguments, self._state.level) and are_large((), arguments)
             return await in_thread(run) if is_slow else run()
 
         with suppress(WireError):  # a stale query must work without a leader, so ask only if needed

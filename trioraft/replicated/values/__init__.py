@@ -85,6 +85,7 @@ from ._freezing import (
     Copier as Copier,
     freeze_attributes as freeze_attributes,
 )
+from ._instances import has_caches as has_caches
 from ._limits import (
     DEPTH_MAX as DEPTH_MAX,
     STORED_DEPTH_MAX as STORED_DEPTH_MAX,

@@ -13,7 +13,7 @@ from functools import cache, lru_cache
 from types import MemberDescriptorType
 from typing import Any, Final
 
-from ._conversion import ANYTHING, Instance, Model, Root, Struct
+from ._conversion import ANYTHING, Converter, Instance, Model, Root, Struct
 from ._conversion._converter import Walk
 from ._conversion._pydantic import UNSET
 from ._conversion._records import BELOW_LEVEL_6, MISSING, Attrs, is_same, struct_defaults
@@ -225,6 +225,12 @@ def _private_attributes(kind: Any, details: dict[str, Any]) -> dict[str, Any]:
 def _caches_hash(kind: type) -> bool:
     code = getattr(kind.__hash__, "__code__", None)
     return code is not None and _CACHED_HASH in code.co_names
+
+
+@lru_cache(maxsize=4096)
+def has_caches(converter: Converter) -> bool:
+    """Whether a value of this annotation can have a record with `cached_slots`."""
+    return any(isinstance(each, Instance) and each.cached_slots for each in converter.reachable())
 
 
 def is_frozen(record: Instance) -> bool:
