@@ -131,6 +131,8 @@ async def test_a_group_does_not_shrink_to_a_replica_that_has_stopped(
         await cluster.nodes[3].up.remove_group(group.id, force=True)
         await cluster.crash(3)
         await cluster.start(3)
+        # A drained node may be dropped from the directory meanwhile, and then registers again.
+        await eventually(lambda: all(group.id not in cluster.nodes[n].up.group_ids for n in (1, 2)))
         await check(cluster)
 
 
