@@ -234,7 +234,7 @@ async def test_a_database_with_two_voters_and_a_learner(tmp_path, monkeypatch):
         await groups[0].change_membership(voters=[1, 2], learners=[3])
         await trio.sleep(5)
         await rejected(site, "repair 5 --keep 3 --yes", "node 3 is not a voter")
-        await rejected(site, "repair 5 --keep 3 --yes", "`trioraft change-members`")
+        await rejected(site, "repair 5 --keep 3 --yes", "choose a voter")
         kept = await groups[1].machine.rolls()
         assert (await site.run("repair 5 --keep 2 --yes")).code == 0
         assert [await each.machine.rolls() for each in groups] == [kept] * 3

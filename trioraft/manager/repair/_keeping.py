@@ -70,7 +70,7 @@ async def keep_state(
         if me not in group.status().voters:
             raise ConfigError(
                 f"node {me} is not a voter of group {label}, so it cannot send its state: choose a"
-                " voter, or promote it with `trioraft change-members`"
+                " voter"
             )
         result = {
             "replaced": [each for each in members if each != me],
